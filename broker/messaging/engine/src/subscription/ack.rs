@@ -26,23 +26,26 @@ pub(super) const WIDE_SET: Refusal = (
     "the ack set is wider than the batch can be",
 );
 const RESETTING: Refusal = (ServerError::UnknownError, "the subscription is being reset");
-/// Words of an ack set that are accepted for an entry that was not delivered and whose batch size is unknown: twice the
-/// clients' default batch.
+/// Maximum number of 64-bit words in the ack set of an undelivered entry whose batch size is
+/// unknown. This covers twice the clients' default batch size.
 pub(super) const UNCHECKED_WORDS: usize = 32;
-/// Words of an ack set that are accepted at most, for 65,536 messages. An entry may claim far more messages than it
-/// holds, and that claim must not decide how much memory and log a set takes.
+/// Maximum number of 64-bit words in any ack set (65,536 messages). An entry may claim far more
+/// messages than it holds, and that claim must not determine how much memory and log space an ack
+/// set takes.
 pub(crate) const MAX_WORDS: usize = 1024;
-/// Ids of an ACK that are collected for the log at a time, so that a long ACK is not copied whole.
+/// Number of message ids of an ACK that are appended to the log at a time, so that a large ACK is
+/// never copied whole.
 const APPENDED_IDS: usize = 8192;
 
-/// Whether an ack set covers only part of a batch while batch index acknowledgment is off. Selectors need it on.
+/// Returns whether an ack set covers only part of a batch while batch index acknowledgment is
+/// disabled. Subscriptions with message selectors always have it enabled.
 fn is_partial(sub: &Subscription, cx: &Context, ack_set: &[i64]) -> bool {
     !cx.settings.acknowledgment_at_batch_index_level_enabled
         && ack_set.iter().any(|word| *word != 0)
         && sub.selection.is_none()
 }
 
-/// Whether two ids are of whole entries, and the second follows the first.
+/// Returns whether both ids acknowledge whole entries and `next` directly follows `id`.
 #[inline]
 pub(super) fn continues(id: &AckedId, next: &AckedId) -> bool {
     id.position.ledger == next.position.ledger
@@ -56,14 +59,16 @@ pub(super) fn continues(id: &AckedId, next: &AckedId) -> bool {
 pub(crate) struct Acknowledged {
     /// Why part of the ACK was refused, if it was.
     pub(crate) refusal: Option<Refusal>,
-    /// The mark-delete position has moved to a later ledger, so ledgers may be trimmed.
+    /// Whether the mark-delete position has moved to a later ledger, so that ledgers may be
+    /// trimmed.
     pub(crate) trims: bool,
-    /// An entry that waited can be dispatched now.
+    /// Whether the ACK has unblocked an entry that was waiting to be dispatched.
     pub(crate) unblocks: bool,
 }
 
 impl Subscription {
-    /// ACK. The accepted ids are appended to the log when this returns, but not yet committed.
+    /// Handles an ACK command. On return, the accepted ids are appended to the log but not yet
+    /// committed.
     pub(crate) fn ack(
         &mut self,
         cx: &Context,
@@ -106,7 +111,7 @@ impl Subscription {
             done.refusal = self.ack_cumulative(cx, log, id);
             if let Some(replicator) = &mut self.replicator {
                 replicator.target.confirm(id.position, now.ms);
-                // The cursor may now pass entries that do not travel.
+                // The cursor may now advance past entries that are not replicated.
                 done.unblocks = true;
             }
         }
@@ -122,7 +127,7 @@ impl Subscription {
         done
     }
 
-    /// Acknowledges what selectors have rejected.
+    /// Acknowledges the messages that the consumers' message selectors have rejected.
     pub(crate) fn ack_rejected(
         &mut self,
         cx: &Context,
@@ -136,7 +141,8 @@ impl Subscription {
         done
     }
 
-    /// Follows the mark-delete position, which was `before`. True if it has left its ledger.
+    /// Updates the read position and statistics after an ACK. Returns `true` if the mark-delete
+    /// position has moved from `before` to another ledger.
     #[inline]
     fn end_ack(&mut self, log: &Log<'_>, before: Position, ids: usize, now: Now) -> bool {
         self.memory.note(ids.max(1));
@@ -170,7 +176,8 @@ impl Subscription {
         self.mark_through(log, id.position, &id.ack_set).or(wide)
     }
 
-    /// Acknowledges the entries before `to`, and of that one what the set does not leave.
+    /// Cumulatively acknowledges the entries before `to`, and the messages of entry `to` whose bits
+    /// are clear in `ack_set`.
     #[inline]
     pub(super) fn mark_through(
         &mut self,
@@ -189,7 +196,8 @@ impl Subscription {
             broken!("{} has no cursor {cursor}", self.name);
             return Some(BEFORE_MARK_DELETE);
         };
-        // The first set of an entry is stored even if it clears nothing, because the batch size is unknown here.
+        // The first ack set of an entry is stored even if it clears no bit, because the batch size
+        // is unknown here.
         let first_set = !was_in_part && in_part(log);
         if outcome.is_ok_and(|o| o.newly_acked || o.cleared > 0 || first_set) {
             log.commits.append(&Record::MarkDeleted {
@@ -202,7 +210,8 @@ impl Subscription {
         outcome.err().map(|_| BEFORE_MARK_DELETE)
     }
 
-    /// Is the ack set wider than the batch can be, as far as that is known?
+    /// Returns whether the ack set has more words than the entry's batch can need, as far as the
+    /// batch size is known.
     fn is_too_wide(&self, log: &mut Log<'_>, id: &AckedId) -> bool {
         let words = id.ack_set.len();
         words > UNCHECKED_WORDS
@@ -213,7 +222,8 @@ impl Subscription {
                     }))
     }
 
-    /// Acknowledges ids that are in order, and adds the outcome to `done`. Returns the number of messages.
+    /// Individually acknowledges the sorted `ids` and adds the outcome to `done`. Returns the
+    /// number of newly acknowledged messages.
     fn ack_individually(
         &mut self,
         cx: &Context,
@@ -250,8 +260,9 @@ impl Subscription {
         released.messages
     }
 
-    /// Acknowledges consecutive whole entries. False, and nothing changes, unless each is a confirmed entry that was not
-    /// acknowledged, and no consumer holds an excerpt.
+    /// Acknowledges the consecutive whole entries `first..=last` in one step. Returns `false` and
+    /// changes nothing unless all of them are committed and unacknowledged, and no consumer holds
+    /// an excerpt (a batch filtered by a selector).
     fn ack_run(
         &mut self,
         log: &mut Log<'_>,
@@ -271,7 +282,7 @@ impl Subscription {
         acked
     }
 
-    /// Acknowledges one entry or a part of it. Returns what the log needs of that.
+    /// Acknowledges one entry or part of its batch. Returns the id to append to the log, if any.
     fn ack_one<'a>(
         &mut self,
         cx: &Context,
@@ -296,8 +307,8 @@ impl Subscription {
         Ok((outcome.newly_acked || !id.ack_set.is_empty()).then_some(id))
     }
 
-    /// Appends individual acknowledgments to the log. One position stands for all that the mark-delete position has
-    /// passed since it was `before`.
+    /// Appends individual acknowledgments to the log. A single mark-delete record replaces all ids
+    /// that the mark-delete position has passed since `before`.
     fn append_acks(&self, log: &mut Log<'_>, before: Position, mut ids: Vec<log::AckedId<'_>>) {
         let Some(cursor) = self.cursor else {
             return;
@@ -315,10 +326,11 @@ impl Subscription {
         log.commits.append_acks(topic, cursor, &ids);
     }
 
-    /// The size of the batch that an id is part of, if it has an ack set and the size is known.
+    /// Returns the batch size of the id's entry, if the id has an ack set and the size is known.
     ///
     /// # Errors
-    /// The ack set is wider than any batch, or than is accepted unchecked.
+    /// The ack set is wider than any batch, or too wide to be accepted without knowing the batch
+    /// size.
     pub(super) fn batch_size(&self, log: &mut Log<'_>, id: &AckedId) -> Result<Option<u32>, ()> {
         let words = id.ack_set.len();
         if words == 0 {
@@ -373,7 +385,7 @@ impl Subscription {
         }
     }
 
-    /// REDELIVER_UNACKNOWLEDGED_MESSAGES. False if nothing will be redelivered.
+    /// Handles REDELIVER_UNACKNOWLEDGED_MESSAGES. Returns `false` if nothing will be redelivered.
     pub(crate) fn redeliver(
         &mut self,
         cx: &Context,
@@ -385,7 +397,8 @@ impl Subscription {
         if self.dispatcher.tracks_pending() {
             self.give_back(consumer, ids);
             self.unblock(cx, Some(consumer));
-            // A consumer that asks for redelivery is unblocked below the limit, not only at half of it.
+            // A consumer that requests redelivery is unblocked as soon as it is below its
+            // unacked-message limit, not only at half of the limit.
             let limit = self.max_unacked_per_consumer(cx);
             if self.pending_acks.unacked_of(consumer) < limit
                 && !super::losses::holds_suspect(self, consumer)
@@ -398,7 +411,7 @@ impl Subscription {
         if epoch.is_some() {
             let entry = &mut self.consumers[consumer];
             if epoch < entry.epoch {
-                // A later request has overtaken this one.
+                // The request is stale: one with a higher epoch was already handled.
                 return false;
             }
             entry.epoch = epoch;
@@ -419,11 +432,12 @@ pub(super) struct Released {
     holders: Vec<ConsumerKey>,
     /// The number of newly acknowledged messages.
     messages: u64,
-    /// An entry that waited can be dispatched now.
+    /// Whether the acknowledgments have unblocked an entry that was waiting to be dispatched.
     pub(super) unblocks: bool,
 }
 
-/// The most messages of an entry that a holder has left after an acknowledgment.
+/// Returns an upper bound on the number of an entry's messages that are still pending at a consumer
+/// after an acknowledgment.
 #[inline]
 pub(super) fn messages_left(whole: bool, open: Option<&[i64]>) -> u32 {
     match open {
@@ -473,7 +487,7 @@ impl Subscription {
         }
     }
 
-    /// [`Self::release`] of the whole entries from `first` to `last` of one ledger.
+    /// Like [`Self::release`], for the whole entries `first..=last` of one ledger.
     fn release_run(&mut self, first: Position, last: Position, released: &mut Released) {
         if !self.dispatcher.tracks_pending() {
             released.messages += last.entry.abs_diff(first.entry) + 1;
@@ -493,7 +507,8 @@ impl Subscription {
         }
     }
 
-    /// An acknowledged entry that no consumer holds may wait for its delivery.
+    /// Removes an acknowledged entry that is not pending at any consumer from all queues in which
+    /// it may be waiting for delivery.
     fn release_unheld(&mut self, position: Position, released: &mut Released) {
         self.replay.remove(&position);
         self.selection

@@ -13,13 +13,16 @@ use super::memory::POSITION_BYTES;
 use crate::keys::ConsumerKey;
 use vela_log::Position;
 
-/// Unfinished messages of a subscription that are bound to a consumer. Beyond this the oldest is forgotten: a producer
-/// that died in the middle of a message must not hold a slot forever.
+/// Maximum number of incomplete chunked messages per subscription that are bound to a consumer.
+/// Beyond this limit the oldest binding is dropped, so that a producer that died mid-message does
+/// not occupy a slot forever.
 const MAX_BOUND: usize = 1024;
-/// Chunks of a subscription that wait for their consumer. At the limit dispatch stops.
+/// Maximum number of chunks per subscription that wait for their consumer. Dispatch stops at this
+/// limit.
 pub(crate) const MAX_PARKED: usize = 1024;
 
-/// Which part of which chunked message an entry is.
+/// Identifies the chunked message that an entry belongs to, and whether the entry is its first or
+/// last chunk.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) struct Chunk {
     /// Hash of the message's uuid. A collision only sends two messages to the same consumer.
@@ -29,7 +32,7 @@ pub(crate) struct Chunk {
 }
 
 impl Chunk {
-    /// The first or the last of a message's two chunks.
+    /// Returns the first or the last chunk of a two-chunk message.
     #[cfg(test)]
     pub(super) const fn half(first: bool) -> Self {
         Chunk {
@@ -39,7 +42,7 @@ impl Chunk {
         }
     }
 
-    /// The chunk that an entry is, if it is one.
+    /// Returns the chunk information of an entry, or `None` if the entry is not a chunk.
     #[inline]
     pub(crate) fn of(metadata: &MetadataView<'_>) -> Option<Self> {
         let (uuid, id, count) = (metadata.uuid?, metadata.chunk_id?, metadata.num_chunks?);
@@ -72,7 +75,8 @@ impl Chunk {
     }
 }
 
-/// Counts the chunked messages of which a consumer has got the beginning, but not the last chunk.
+/// The number of chunked messages for which a consumer has received some chunks but not the last
+/// one.
 ///
 /// A message that its producer has abandoned stays in the count.
 #[derive(Copy, Clone, Default, Debug)]
@@ -93,11 +97,12 @@ impl Unfinished {
     }
 }
 
-/// An unfinished message and its consumer.
+/// Binds an incomplete chunked message to the consumer that receives its chunks.
 #[derive(Debug)]
 struct Binding {
     message: u64,
-    /// Its first dispatched chunk. A named producer that is opened again repeats its uuids, so these alone identify no message.
+    /// The position of the message's first dispatched chunk. The uuid alone does not identify a
+    /// message, because a named producer repeats its uuids when it is reopened.
     since: Position,
     consumer: ConsumerKey,
 }
@@ -105,14 +110,15 @@ struct Binding {
 /// The consumers that unfinished messages are bound to, and the parked chunks.
 #[derive(Default, Debug)]
 pub(crate) struct Chunks {
-    /// In the order of their last dispatched chunks; at most [`MAX_BOUND`].
+    /// The bindings, ordered by their most recently dispatched chunk; at most [`MAX_BOUND`].
     bound: VecDeque<Binding>,
-    /// At most [`MAX_PARKED`].
+    /// The chunks that wait for their consumer; at most [`MAX_PARKED`].
     parked: BTreeMap<Position, ConsumerKey>,
 }
 
 impl Chunks {
-    /// The index of the binding of a chunk's message: the last one with its uuid that began at or before the chunk.
+    /// Returns the index of the binding for a chunk's message: the latest binding with the same
+    /// uuid that began at or before the chunk.
     fn find(&self, chunk: Chunk, at: Position) -> Option<usize> {
         let all = self.bound.iter().enumerate();
         all.filter(|(_, it)| it.message == chunk.message)
@@ -121,7 +127,8 @@ impl Chunks {
             .map(|(index, _)| index)
     }
 
-    /// The consumer that has the earlier chunks. `None` for a first chunk, or if the binding was forgotten.
+    /// Returns the consumer that received the message's earlier chunks, or `None` for a first chunk
+    /// or if the binding was evicted.
     pub(crate) fn owner(&self, chunk: Chunk, at: Position) -> Option<ConsumerKey> {
         if chunk.first {
             return None;
@@ -129,8 +136,8 @@ impl Chunks {
         Some(self.bound.get(self.find(chunk, at)?)?.consumer)
     }
 
-    /// Records that a chunk was sent, which binds the rest of its message to the consumer. True if another message was
-    /// forgotten for it.
+    /// Records that a chunk was sent, which binds the rest of its message to the consumer. Returns
+    /// `true` if another message's binding was evicted to make space.
     pub(crate) fn sent(&mut self, chunk: Chunk, at: Position, consumer: ConsumerKey) -> bool {
         let earlier = self.find(chunk, at).and_then(|it| self.bound.remove(it));
         if chunk.last {
@@ -148,7 +155,8 @@ impl Chunks {
         is_full
     }
 
-    /// Parks a chunk until its consumer can take it. False if too many are parked.
+    /// Parks a chunk until its consumer can receive it. Returns `false` if too many chunks are
+    /// parked.
     pub(crate) fn park(&mut self, position: Position, consumer: ConsumerKey) -> bool {
         if self.parked.len() >= MAX_PARKED && !self.parked.contains_key(&position) {
             return false;
@@ -180,7 +188,8 @@ impl Chunks {
         self.parked.remove(&position);
     }
 
-    /// A consumer leaves. Returns the chunks that waited for it.
+    /// Removes the bindings of a consumer that disconnects, and returns the chunks that were parked
+    /// for it.
     pub(crate) fn left(&mut self, consumer: ConsumerKey) -> Vec<Position> {
         self.bound.retain(|it| it.consumer != consumer);
         let free: Vec<Position> = self

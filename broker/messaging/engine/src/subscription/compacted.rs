@@ -18,24 +18,27 @@ use crate::compaction::{Unread, View, ViewEntry, ViewReader, intersect};
 use crate::message::{AckedId, Refusal};
 use vela_log::{self as log, CursorRole, Position, TopicState};
 
-/// Entries that a cursor catches up over in one step.
+/// Maximum number of compacted entries that the mark-delete position advances over in one catch-up
+/// step.
 const CATCH_UP_MAX: usize = 4096;
 const TOO_MANY: Refusal = (
     ServerError::TooManyRequests,
     "too many compacted messages are acknowledged out of order: acknowledge the oldest one",
 );
 
-/// A subscription's state in the compacted view.
+/// The state of a subscription that reads the topic's compacted view.
 #[derive(Default)]
 pub(crate) struct Compacted {
     delivery: ViewReader,
     catch_up: ViewReader,
     deferred: Deferred,
-    /// The cursor has yet to catch up.
+    /// Whether the mark-delete position still has to catch up with the acknowledgments in the
+    /// compacted view.
     lags: bool,
-    /// An acknowledgment caused the lag, so the cursor also passes the removed entries before the first open one.
+    /// Whether an acknowledgment triggered the catch-up. If so, the cursor also skips the
+    /// compacted-away entries before the first unacknowledged entry.
     acked: bool,
-    /// The ledger of the last view that the subscription has [met](Subscription::meet_view).
+    /// The ledger id of the last compacted view that was passed to [`Subscription::meet_view`].
     met: Option<i64>,
 }
 
@@ -45,7 +48,7 @@ impl Compacted {
         self.deferred.bytes()
     }
 
-    /// Removes the acknowledged messages from `entry.kept`. False if none is left.
+    /// Removes the acknowledged messages from `entry.kept`. Returns `false` if no message is left.
     fn is_open(&self, sub: &Subscription, state: &TopicState, entry: &mut ViewEntry) -> bool {
         let acks = sub.acks(state);
         let deferred = self.deferred.get(entry.position);
@@ -80,15 +83,17 @@ impl Subscription {
             .is_some_and(|active| self.consumers[active].read_compacted)
     }
 
-    /// Has the cursor yet to [catch up](Self::catch_up)?
+    /// Returns whether the cursor still has to [catch up](Self::catch_up) with the acknowledgments
+    /// in the compacted view.
     pub(crate) fn lags(&self) -> bool {
         self.compacted
             .as_ref()
             .is_some_and(|compacted| compacted.lags)
     }
 
-    /// Makes a durable cursor catch up once in each new view. If compaction removed its whole backlog no acknowledgment
-    /// would arrive, and that backlog would keep its ledgers and fill a quota forever.
+    /// Schedules one catch-up of a durable cursor for each new compacted view. If compaction
+    /// removed the whole backlog, no acknowledgment would ever arrive, and that backlog would
+    /// retain its ledgers and count against the backlog quota forever.
     pub(crate) fn meet_view(&mut self, state: &TopicState, view: &View) {
         if self.cursor.is_some() && !self.resetting && self.reads_compacted() {
             let mut compacted = self.take_compacted(state);
@@ -108,7 +113,8 @@ impl Subscription {
         })
     }
 
-    /// Drops the state in the view, because the cursor is reset or deleted, or the view is deleted.
+    /// Drops the subscription's state in the compacted view. Called when the cursor is reset or
+    /// deleted, or the view is deleted.
     pub(crate) fn leave_view(&mut self, commits: &mut CommitLog, state: &mut TopicState) {
         self.take_compacted(state)
             .deferred
@@ -116,20 +122,22 @@ impl Subscription {
         self.set_view_position(commits, state, None);
     }
 
-    /// Defers acknowledgments that the cursor is about to forget, each with the open messages of its entry. If there is
-    /// no room for one, its messages are redelivered.
+    /// Stores acknowledgments that the cursor is about to lose as deferred acknowledgments, each
+    /// with its entry's unacknowledged messages. Those that exceed the limit are dropped, and their
+    /// messages are redelivered.
     fn defer_all(&mut self, log: &mut Log<'_>, acked: Vec<(Position, Vec<i64>)>) {
         let mut compacted = self.take_compacted(log.state);
         for (position, open) in acked {
             compacted.deferred.add(position, &open);
         }
         compacted.deferred.save(log);
-        // The current or next consumer of the view makes the cursor catch up.
+        // Force a catch-up for the current or next `readCompacted` consumer.
         compacted.met = None;
         self.compacted = Some(compacted);
     }
 
-    /// Defers the hidden entries that the cursor cannot acknowledge yet, and removes them from `hidden`.
+    /// Defers the acknowledgment of hidden entries (such as markers) that the cursor cannot record
+    /// yet, and removes them from `hidden`.
     #[cold]
     pub(super) fn defer_hidden(&mut self, log: &mut Log<'_>, hidden: &mut Vec<Position>) {
         if let Some(view) = log.view
@@ -144,7 +152,7 @@ impl Subscription {
         }
     }
 
-    /// Moves the read position over the next entries of the log if their acknowledgments are deferred.
+    /// Advances the read position past the next log entries that have a deferred acknowledgment.
     pub(super) fn pass_deferred(&mut self, state: &TopicState) {
         while let Some(compacted) = &self.compacted
             && !compacted.deferred.is_empty()
@@ -155,7 +163,8 @@ impl Subscription {
         }
     }
 
-    /// The next entry of the view, and whether any of its messages is unacknowledged.
+    /// Returns the next entry of the compacted view, and whether any of its messages is
+    /// unacknowledged.
     pub(super) fn next_compacted(
         &mut self,
         log: &mut Log<'_>,
@@ -212,12 +221,13 @@ impl Subscription {
             }
             cumulative
         });
-        // A cumulative ACK passes removed entries by itself, except those after the last entry of the view.
+        // A cumulative ACK already covers the compacted-away entries, except those after the last
+        // entry of the view.
         let at_end = ids.iter().any(|id| id.position >= view.last);
         compacted.lags |= !cumulative || at_end || !compacted.deferred.is_empty();
         compacted.acked = compacted.lags;
         self.compacted = Some(compacted);
-        // The cursor would refuse a cumulative ACK that it has passed.
+        // The cursor would reject a cumulative ACK that is behind its mark-delete position.
         ids.retain(|id| !had_position || id.position > mark_delete);
         refusal
     }
@@ -229,7 +239,8 @@ impl Subscription {
         (!self.compacted.as_mut()?.deferred.save(log)).then_some(TOO_MANY)
     }
 
-    /// Moves the mark-delete position over acknowledged and removed entries. True if it has to wait for a block.
+    /// Advances the mark-delete position over acknowledged and compacted-away entries. Returns
+    /// `true` if a block must be read from storage first.
     #[cold]
     pub(crate) fn catch_up(&mut self, log: &mut Log<'_>, view: &View) -> bool {
         let Some(mut compacted) = self.compacted.take_if(|compacted| compacted.lags) else {
@@ -251,7 +262,7 @@ impl Subscription {
                     self.set_view_position(log.commits, log.state, None);
                     to = view.horizon;
                 }
-                // Dispatch reports a damaged entry.
+                // A damaged entry is reported by dispatch, not here.
                 Err(unread) => waits = unread == Unread::Miss,
             }
             compacted.lags = waits;
@@ -281,7 +292,8 @@ impl Subscription {
         waits
     }
 
-    /// The last position whose acknowledgment must be deferred, if there is one.
+    /// Returns the last position whose acknowledgment the cursor cannot record yet and must be
+    /// deferred, if any.
     fn deferred_through(&self, log: &Log<'_>, view: &View) -> Option<Position> {
         let (ledgers, mark_delete) = (&log.state.ledgers, self.mark_delete(log.state));
         let first = match self.view_position {
@@ -293,7 +305,7 @@ impl Subscription {
         defers.then(|| first.min(log.confirmed))
     }
 
-    /// Loads the view position that was stored before a restart.
+    /// Loads the stored mark-delete position in the compacted view after a restart.
     pub(crate) fn load_view_position(&mut self, state: &TopicState) {
         self.view_position = self.cursor.and_then(|id| view_position::load(state, id));
         self.read = self.view_mark_delete(state);
@@ -318,8 +330,8 @@ impl Subscription {
             .unwrap_or_else(|| self.mark_delete(state))
     }
 
-    /// Keeps the view unacknowledged. To be called before entries are removed from the backlog. A connected consumer
-    /// without `readCompacted` does not need that.
+    /// Keeps the compacted view unacknowledged while the cursor moves. Call this before entries are
+    /// removed from the backlog. Not needed while a consumer without `readCompacted` is connected.
     pub(crate) fn keep_view(&mut self, log: &mut Log<'_>) {
         if log.view.is_none() || !roles::of_applications(self.role) {
             return;
@@ -341,8 +353,9 @@ impl Subscription {
         self.defer_all(log, acked);
     }
 
-    /// To be called before the entries up to `to` are skipped. They count as acknowledged in the view too, but earlier
-    /// keys that only the view holds do not. False if there are no such keys, and nothing was done.
+    /// Acknowledges the entries up to `to` in the compacted view, but not the earlier keys that
+    /// exist only in the view. Call this before the entries are skipped. Returns `false` and does
+    /// nothing if there are no such keys.
     pub(crate) fn skip_in_view(&mut self, log: &mut Log<'_>, to: Position) -> bool {
         let ledgers = &log.state.ledgers;
         let first = ledgers.next(self.mark_delete(log.state));
@@ -364,7 +377,7 @@ impl Subscription {
         true
     }
 
-    /// Acknowledges the view up to and including `to`.
+    /// Acknowledges the compacted view up to and including `to`.
     pub(crate) fn pass_view(&mut self, log: &mut Log<'_>, to: Position) {
         if self.view_position.is_some_and(|position| position < to) {
             let to = Some(to).filter(|to| *to < self.mark_delete(log.state));

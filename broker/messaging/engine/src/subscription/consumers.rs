@@ -14,11 +14,13 @@ use crate::message::{ClientRef, OpenConsumer, Refusal};
 use crate::meter::{EntryMeter, Meter, Times};
 use vela_base::invariant::subtract;
 
-/// Delivered bytes that a consumer's session may hold unwritten before dispatch to that consumer stops.
+/// Maximum number of bytes dispatched to a consumer but not yet written to its socket. Dispatch to
+/// the consumer pauses at this limit.
 ///
-/// The consumers of a connection share its memory: the n-th gets an n-th of this, but at least [`WINDOW_MIN`].
+/// Consumers on one connection share its memory: the n-th consumer gets 1/n of this window, but at
+/// least [`WINDOW_MIN`].
 const WINDOW: usize = 1 << 20;
-/// The smallest such window.
+/// Minimum size of a consumer's window of unwritten bytes.
 const WINDOW_MIN: usize = 64 << 10;
 
 /// A connected consumer.
@@ -29,7 +31,7 @@ pub(crate) struct Consumer {
     pub(crate) address: String,
     pub(crate) metadata: Vec<(String, String)>,
     pub(crate) version: i32,
-    /// 0 is served first.
+    /// The priority level; level 0 is served first.
     priority: i32,
     /// The order in which the consumers joined.
     arrival: u64,
@@ -40,13 +42,14 @@ pub(crate) struct Consumer {
     pub(crate) read_compacted: bool,
     pub(super) skips_lower_ids: bool,
     pub(crate) connected_ms: u64,
-    /// Its group in the subscription's selection, if there is one.
+    /// The consumer's group of identical message selectors, if the subscription uses selectors.
     pub(super) group: FilterKey,
-    /// When it was last picked by its selector, in picks.
+    /// The value of the pick counter when selector-based dispatch last chose this consumer.
     picked: u64,
     account: Account,
     expires_chunks: bool,
-    /// The remaining chunks of these messages may overdraw the balance. The next FLOW could come after the client's timeout.
+    /// The number of partly delivered chunked messages. Their remaining chunks are sent even
+    /// without permits, because the next FLOW could arrive after the client's chunk timeout.
     unfinished: Unfinished,
     /// SUBSCRIBE was answered, so deliveries arrive after that response.
     opened: bool,
@@ -54,28 +57,30 @@ pub(crate) struct Consumer {
     blocked: bool,
     /// The consumer's connection is being closed: it is sent nothing more.
     barred: bool,
-    /// Its connection in the pool of output.
+    /// The handle of the consumer's connection in the shared output memory pool.
     pub(crate) outlet: OutletKey,
     awaits_pool: bool,
-    /// The pool was asked for its next entry before that was read.
+    /// Whether output pool memory was reserved for the consumer's next entry before the entry was
+    /// read.
     pub(super) has_reserved: bool,
     /// Whether the consumer is in the ready list, and in the list of blocked consumers.
     in_ready: bool,
     in_blocked: bool,
-    /// Delivered bytes that the session has not written, and their limit.
+    /// The number of dispatched bytes that the connection has not written yet, and (`window`) the
+    /// limit on that number.
     unwritten: usize,
     window: usize,
     /// The sum of the permits of the MESSAGEs posted to the consumer.
     delivered: u64,
     pub(crate) sent: Meter,
     pub(crate) sent_bytes: EntryMeter,
-    /// Chunks of chunked messages.
+    /// The number of chunks of chunked messages sent to the consumer.
     pub(crate) sent_chunks: Meter,
     pub(crate) redelivered: Meter,
     pub(crate) acked: Meter,
-    /// When the consumer sent FLOW.
+    /// The times at which the consumer sent FLOW commands.
     pub(crate) flowed: Times,
-    /// Why an earlier part of its long ACK was refused.
+    /// The error from an earlier part of a large ACK that is processed in several parts.
     pub(crate) refused_part: Option<Refusal>,
 }
 
@@ -134,12 +139,13 @@ impl Consumer {
         self.blocked
     }
 
-    /// Whether it waits for the pool of output.
+    /// Returns whether the consumer is waiting for memory from the shared output pool.
     pub(crate) fn awaits_pool(&self) -> bool {
         self.awaits_pool
     }
 
-    /// Delivered bytes that the socket has not taken, and their limit.
+    /// Returns the number of dispatched bytes not yet written to the socket, and the limit on that
+    /// number.
     pub(crate) fn window(&self) -> (usize, usize) {
         (self.unwritten, self.window)
     }
@@ -152,7 +158,7 @@ impl Consumer {
         self.arrival
     }
 
-    /// Whether the consumer can receive an entry, permits aside.
+    /// Returns whether the consumer can receive an entry, ignoring permits.
     #[inline]
     pub(crate) fn takes(&self) -> bool {
         self.opened
@@ -179,38 +185,39 @@ impl Consumer {
     }
 }
 
-/// The permit accounts of one incarnation of a consumer, in messages.
+/// A snapshot of a consumer's permit accounting since it subscribed. Permits count messages.
 #[derive(Copy, Clone, Debug)]
 pub struct ConsumerAccount {
     /// The consumer.
     pub client: ClientRef,
-    /// The sum of its FLOWs.
+    /// The total permits granted by the consumer's FLOW commands.
     pub granted: u64,
     /// The sum of the permits of the MESSAGEs posted to the consumer.
     pub delivered: u64,
     /// Permits taken back because the client returned whole batches that were delivered in part.
     pub reclaimed: u64,
-    /// The available permits, without the parked ones.
+    /// The available permits, excluding those held back while the consumer is blocked.
     pub balance: i64,
-    /// The sum of the balances of its subscription.
+    /// The sum of the available permits of all consumers of the subscription.
     pub total: i64,
-    /// Delivered bytes that its session has not written.
+    /// The number of dispatched bytes that the connection has not written yet.
     pub unwritten: usize,
 }
 
-/// Priority, arrival, index.
+/// The sort key of the ready list: priority level, arrival order, consumer handle.
 type Ready = (i32, u64, ConsumerKey);
 
 #[derive(Default, Debug)]
 pub(crate) struct Consumers {
     consumers: Table<ConsumerKey, Consumer>,
     arrivals: u64,
-    /// The sum of the balances.
+    /// The sum of all consumers' available permits.
     total: i64,
     /// The consumers that can be sent another entry, in the order of service.
     ready: BTreeSet<Ready>,
     blocked: BTreeSet<ConsumerKey>,
-    /// The priority and arrival of the consumer whose turn it is, and the entries left in that turn.
+    /// The round-robin state: the priority and arrival order of the current consumer, and
+    /// (`turn_left`) how many more entries it gets.
     turn: (i32, u64),
     turn_left: u32,
     picks: u64,
@@ -229,7 +236,7 @@ impl Index<ConsumerKey> for Consumers {
     }
 }
 
-/// Only for fields that do not affect who is served: the lists are not updated.
+/// Use only for fields that do not affect dispatch: the ready and blocked lists are not updated.
 impl IndexMut<ConsumerKey> for Consumers {
     #[inline]
     fn index_mut(&mut self, consumer: ConsumerKey) -> &mut Consumer {
@@ -293,7 +300,8 @@ impl Consumers {
         self.total -= gone.account.balance();
         self.turn_left = 0;
         if self.consumers.is_empty() {
-            // An empty tree keeps its root.
+            // An empty B-tree still holds its root node, so replace the collections to free that
+            // memory.
             (self.ready, self.blocked, self.served) = Default::default();
             self.consumers.shrink();
         }
@@ -330,7 +338,7 @@ impl Consumers {
         }
     }
 
-    /// The consumer's SUBSCRIBE is answered.
+    /// Marks the consumer's SUBSCRIBE as answered, so that dispatch to it can start.
     pub(crate) fn open(&mut self, index: ConsumerKey) {
         self.change(index, |consumer| {
             consumer.opened = true;
@@ -338,7 +346,7 @@ impl Consumers {
         });
     }
 
-    /// The consumer's connection is being closed.
+    /// Stops dispatch to a consumer whose connection is being closed.
     pub(crate) fn bar(&mut self, index: ConsumerKey) {
         self.change(index, |consumer| {
             consumer.barred = true;
@@ -346,7 +354,7 @@ impl Consumers {
         });
     }
 
-    /// The consumer begins or ceases to wait for the pool of output.
+    /// Sets whether the consumer is waiting for memory from the shared output pool.
     pub(crate) fn await_pool(&mut self, index: ConsumerKey, waits: bool) {
         self.change(index, |consumer| {
             consumer.awaits_pool = waits;
@@ -354,7 +362,7 @@ impl Consumers {
         });
     }
 
-    /// The consumer is sent a chunk.
+    /// Records that a chunk was sent to the consumer.
     pub(super) fn note_chunk(&mut self, index: ConsumerKey, chunk: Chunk) {
         if self.consumers[index].expires_chunks {
             self.consumers[index].unfinished.note_sent(chunk);
@@ -362,7 +370,8 @@ impl Consumers {
         }
     }
 
-    /// Another message comes before the remaining chunks, so the consumer has to wait for permits after all.
+    /// Stops sending chunks to the consumer without permits, because another message precedes the
+    /// remaining chunks.
     #[cold]
     pub(super) fn stop_finishing(&mut self, index: ConsumerKey) {
         self.consumers[index].unfinished = Unfinished::default();
@@ -380,7 +389,8 @@ impl Consumers {
         });
     }
 
-    /// Blocks a consumer that has too many unacknowledged messages. Its new permits are parked.
+    /// Blocks a consumer that has too many unacknowledged messages. Permits that it grants while
+    /// blocked are held back (parked).
     pub(crate) fn block(&mut self, index: ConsumerKey) {
         self.change(index, |consumer| {
             consumer.blocked = true;
@@ -388,7 +398,8 @@ impl Consumers {
         });
     }
 
-    /// Unblocks a consumer and credits its parked permits. False if it was not blocked.
+    /// Unblocks a consumer and credits the permits it granted while blocked. Returns `false` if the
+    /// consumer was not blocked.
     pub(crate) fn unblock(&mut self, index: ConsumerKey) -> bool {
         let blocked = self.blocked.contains(&index);
         if blocked {
@@ -404,7 +415,8 @@ impl Consumers {
         self.blocked.iter().copied().collect()
     }
 
-    /// Charges a delivery of `permits` out of a batch of `count`, `bytes` long.
+    /// Deducts `permits` from the consumer for a delivery of `bytes` bytes from a batch of `count`
+    /// messages.
     #[inline(always)]
     pub(crate) fn charge(
         &mut self,
@@ -423,13 +435,14 @@ impl Consumers {
         });
     }
 
-    /// A MESSAGE with these permits was posted.
+    /// Records that a MESSAGE command costing `permits` was sent to the consumer's session.
     #[inline]
     pub(crate) fn posted(&mut self, index: ConsumerKey, permits: u32) {
         self.consumers[index].delivered += u64::from(permits);
     }
 
-    /// The consumer's session has written delivered bytes. True if that reopens a full window.
+    /// Records that the consumer's connection has written `bytes` dispatched bytes. Returns `true`
+    /// if the consumer's window was full and it can now receive entries again.
     pub(crate) fn written(&mut self, index: ConsumerKey, bytes: usize) -> bool {
         let consumer = &self.consumers[index];
         let was_full = consumer.unwritten >= consumer.window;
@@ -449,7 +462,8 @@ impl Consumers {
         &self.risen
     }
 
-    /// Ends a dispatch pass: updates the averages of the consumers that were served.
+    /// Ends a dispatch pass: updates the average number of messages per entry for each consumer
+    /// that received entries.
     pub(crate) fn settle(&mut self) {
         self.risen.clear();
         for index in self.served.drain(..) {
@@ -459,8 +473,8 @@ impl Consumers {
         }
     }
 
-    /// The consumer for the next entry: round robin in turns of `turn_size` entries, within the best priority level
-    /// that has a ready consumer.
+    /// Picks the consumer for the next entry: round robin, `turn_size` entries at a time, within
+    /// the highest priority level that has a ready consumer.
     #[inline(always)]
     pub(crate) fn pick(&mut self, turn_size: u32) -> Option<ConsumerKey> {
         let (best, _, _) = *self.ready.first()?;
@@ -485,7 +499,8 @@ impl Consumers {
         Some(index)
     }
 
-    /// Of the best level that selects an entry, the consumer that has waited longest. It is linear in the ready ones.
+    /// Picks the least recently picked consumer among the ready consumers of the highest priority
+    /// level for which `selects` is true. Takes linear time in the number of ready consumers.
     pub(super) fn pick_among(
         &mut self,
         selects: impl Fn(&Consumer) -> bool,
@@ -505,12 +520,12 @@ impl Consumers {
         Some(index)
     }
 
-    /// The next entry begins a new turn.
+    /// Ends the current round-robin turn, so that the next entry goes to the next consumer.
     pub(crate) fn end_turn(&mut self) {
         self.turn_left = 0;
     }
 
-    /// The accounts of all consumers.
+    /// Returns the permit accounting of all consumers.
     pub(crate) fn accounts(&self) -> impl Iterator<Item = ConsumerAccount> + '_ {
         self.iter().map(|(_, consumer)| {
             let (granted, _, reclaimed) = consumer.account.totals();
@@ -526,7 +541,8 @@ impl Consumers {
         })
     }
 
-    /// Checks the accounts, the total and the lists.
+    /// Verifies that the consumers' permits, their total, and the ready and blocked lists are
+    /// consistent.
     pub(crate) fn audit(&self) -> Result<(), String> {
         let mut total = 0;
         for (index, consumer) in self.iter() {

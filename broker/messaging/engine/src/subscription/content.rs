@@ -21,13 +21,13 @@ pub(crate) enum Content {
 /// The metadata of the messages in an entry.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Messages {
-    /// At least one.
+    /// The number of messages, at least one.
     pub(crate) count: u32,
     /// The entry is a batch, even if of one message.
     pub(crate) batch: bool,
     /// Set if the entry is a chunk.
     pub(crate) chunk: Option<Chunk>,
-    /// The hash of the key, if the caller asked for it.
+    /// The hash of the message key, if the caller requested it.
     pub(crate) key_hash: u32,
     /// The delivery time, in milliseconds since the Unix epoch.
     pub(crate) deliver_at: Option<u64>,
@@ -40,20 +40,21 @@ pub(crate) enum NoMessage {
     Marker,
     /// The metadata is malformed. Such a SEND is refused, so the entry is from an older log, or damaged.
     Unreadable,
-    /// The entry was damaged, and is empty since `vela repair` or an admin call has given it up.
+    /// The entry was damaged, and `vela repair` or an admin call has replaced it with an empty
+    /// entry.
     GivenUp,
-    /// A merge has removed the entry after all subscriptions had acknowledged it.
+    /// A merge of storage tables has purged the entry after all subscriptions had acknowledged it.
     Removed,
 }
 
 impl NoMessage {
-    /// Whether the entry was a message that consumers are owed.
+    /// Returns whether skipping the entry loses a message that consumers should have received.
     pub(crate) fn is_loss(self) -> bool {
         matches!(self, NoMessage::Unreadable | NoMessage::GivenUp)
     }
 
-    /// Logs and counts that an entry is skipped. One that was given up is not logged if it `follows` another that was
-    /// skipped: a lost file has many.
+    /// Logs and counts a skipped entry. An entry emptied by a repair is not logged if it `follows`
+    /// another skipped entry, because one lost file produces many of them.
     pub(crate) fn report(
         self,
         cx: &mut Context,
@@ -79,12 +80,13 @@ impl NoMessage {
     }
 }
 
-/// The hash that a dispatcher decides by.
+/// The kind of hash by which a dispatcher routes an entry.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Hashed {
     Nothing,
     Key,
-    /// A hash of the bucket that the producer has made the batch for, or else that of the key.
+    /// The hash of the entry bucket for which the producer built the batch, or the key hash if
+    /// there is none.
     Bucket,
 }
 
@@ -93,7 +95,7 @@ fn bucket_hash(encoded: &[u8], metadata: &MetadataView<'_>) -> u32 {
     entry_hash_min(encoded).unwrap_or_else(|| key_hash(metadata))
 }
 
-/// Reads what dispatch needs of a stored entry.
+/// Parses the metadata that dispatch needs from a stored entry.
 pub(crate) fn content(data: &[u8], hashed: Hashed) -> Content {
     let Some(encoded) = Entry::parse(data).ok().and_then(|entry| entry.metadata) else {
         return Content::Hidden(match data {
@@ -132,7 +134,7 @@ pub(crate) fn delivery_time(data: &[u8]) -> Option<u64> {
     }
 }
 
-/// Messages in a stored entry, at least one.
+/// Returns the number of messages in a stored entry, at least one.
 pub(crate) fn stored_messages(data: &[u8]) -> u32 {
     match content(data, Hashed::Nothing) {
         Content::Messages(content) => content.count,

@@ -23,14 +23,15 @@ impl Subscription {
             .map_or(&self.own, |cursor| &cursor.acks)
     }
 
-    /// The messages of an entry that are neither acknowledged nor reserved (bit 1). `None` if none is reserved.
+    /// Returns a bit set of the entry's messages that are neither acknowledged nor reserved by a
+    /// transaction's pending ack, or `None` if no message is reserved.
     #[inline]
     pub(super) fn unreserved(&self, state: &TopicState, at: Position) -> Option<Vec<i64>> {
         let participant = &state.transactions.as_ref()?.participant;
         participant.unreserved(self.reserver?, at, self.acks(state).ack_set(at))
     }
 
-    /// Whether transactions have reserved all that is left of an entry.
+    /// Returns whether open transactions have reserved all unacknowledged messages of an entry.
     pub(super) fn is_reserved(&self, state: &TopicState, at: Position) -> bool {
         self.unreserved(state, at)
             .is_some_and(|left| left.is_empty())
@@ -69,8 +70,8 @@ impl Subscription {
         self.reset_for = Some(client.key());
     }
 
-    /// Makes `to` the mark-delete position. Of the next entry, the messages in `ack_set` stay unacknowledged; all if it
-    /// is empty.
+    /// Resets the mark-delete position to `to`. In the following entry, only the messages in
+    /// `ack_set` stay unacknowledged, or all messages if `ack_set` is empty.
     pub(crate) fn seek(&mut self, log: &mut Log<'_>, to: Position, ack_set: &[i64]) {
         self.leave_view(log.commits, log.state);
         bookmark::forget(self, log.commits, log.state);

@@ -1,7 +1,9 @@
-//! Acknowledgments that a cursor cannot accept yet, see [`super::compacted`].
+//! Deferred acknowledgments: acks of compacted entries that the cursor cannot record yet. See
+//! [`super::compacted`].
 //!
-//! Those that arrive in order are applied at once and never stored. Each of the others is a property of the topic,
-//! `ack/CURSOR/LEDGER:ENTRY`, with the words of its ack set, so that it is as durable as any acknowledgment.
+//! Acks that arrive in order are applied immediately and never stored. Each other ack is stored as
+//! the topic property `ack/CURSOR/LEDGER:ENTRY`, whose value is its ack set, so it is as durable as
+//! any acknowledgment.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +12,19 @@ use crate::commit::CommitLog;
 use crate::compaction::intersect;
 use vela_log::{CursorId, Position, TopicState};
 
-/// Deferred acknowledgments of a subscription. More are refused, and their messages are redelivered.
+/// Maximum number of deferred acknowledgments per subscription. Further acks are rejected, and
+/// their messages are redelivered.
 pub(super) const DEFERRED_MAX: usize = 16_384;
-/// The memory of one with a short ack set.
+/// Approximate memory of one deferred acknowledgment with a short ack set, in bytes.
 const ENTRY_BYTES: usize = 96;
 
 /// The unacknowledged messages of each entry that has a deferred acknowledgment.
 #[derive(Default)]
 pub(super) struct Deferred {
-    /// `None`: the subscription is not durable.
+    /// The subscription's cursor, or `None` if the subscription is not durable.
     cursor: Option<CursorId>,
     saved: BTreeMap<Position, Vec<i64>>,
-    /// From the ACK that is being handled.
+    /// The acknowledgments from the ACK command being handled, which are not stored yet.
     new: BTreeMap<Position, Vec<i64>>,
 }
 
@@ -60,7 +63,7 @@ impl Deferred {
         self.new.get(&at).or(self.saved.get(&at)).map(Vec::as_slice)
     }
 
-    /// Is all of this entry acknowledged?
+    /// Returns whether a deferred acknowledgment covers all messages of the entry.
     pub(super) fn is_whole(&self, at: Position) -> bool {
         self.get(at)
             .is_some_and(|open| open.iter().all(|word| *word == 0))
@@ -81,11 +84,13 @@ impl Deferred {
         }
     }
 
-    /// Stores the new acknowledgments that are still needed. False if there was no room for all of them.
+    /// Stores the new acknowledgments that are still needed. Returns `false` if some were dropped
+    /// because of the limit.
     pub(super) fn save(&mut self, log: &mut Log<'_>) -> bool {
         let mut all = true;
         while let Some((at, open)) = self.new.pop_first() {
-            // One extra slot at the front, for a part of the first open batch: completing that batch frees the others.
+            // Allow one extra ack at the front, for part of the first unacknowledged batch:
+            // completing that batch frees the other deferred acks.
             let first = self.saved.keys().next().is_none_or(|first| at < *first);
             let limit = DEFERRED_MAX + usize::from(first);
             if self.saved.len() < limit || self.saved.contains_key(&at) {

@@ -1,7 +1,8 @@
-//! Why a subscription or a consumer gets no messages: the conditions of dispatch, read without changing anything.
+//! Diagnoses why a subscription or a consumer receives no messages, by inspecting the dispatch
+//! conditions without changing any state.
 //!
-//! Dispatch records nothing for this. Permits run out and limits are reached by a delivery, so the time of the last
-//! delivery is the time at which the wait began.
+//! Dispatch records nothing for this purpose. It is a delivery that exhausts permits or reaches a
+//! limit, so the time of the last delivery is used as the start of the wait.
 
 use std::cmp::Reverse;
 
@@ -30,22 +31,23 @@ const POISON_SCAN: usize = 100;
 /// A summary of a subscription's backlog.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Backlog {
-    /// Entries that are not acknowledged.
+    /// The number of unacknowledged entries.
     entries: u64,
-    /// Those of them that wait for their time.
+    /// The number of unacknowledged entries that wait for their delivery time.
     delayed: u64,
-    /// Those that no connected consumer selects.
+    /// The number of unacknowledged entries that match no connected consumer's selector.
     unselected: u64,
-    /// A message would be dispatched now if a consumer could take it.
+    /// Whether a message would be dispatched now if a consumer could receive it.
     pub(crate) deliverable: bool,
     /// The damaged entry that dispatch cannot pass.
     unreadable: Option<Position>,
-    /// An entry waits because the broker is short of memory.
+    /// Whether dispatch is paused because the broker is short of memory.
     paused: bool,
 }
 
 impl Backlog {
-    /// Whether a consumer has been sent messages since its last acknowledgment, and that is long ago.
+    /// Returns whether a consumer has not acknowledged anything for a long time although it was
+    /// sent messages since.
     pub(crate) fn misses_acks_of(&self, consumer: &Consumer, now: Now) -> bool {
         let acked = consumer.acked.last_wall_ms(now).max(consumer.connected_ms);
         self.entries > 0
@@ -69,7 +71,7 @@ fn rate_wait(held: Throttled) -> Wait {
 }
 
 impl Subscription {
-    /// The backlog in a topic that is confirmed up to `confirmed`.
+    /// Summarizes the subscription's backlog up to the last visible position, `confirmed`.
     pub(crate) fn survey(&self, state: &TopicState, confirmed: Position, now: Now) -> Backlog {
         let acks = self.acks(state);
         let next = acks.next_unacked(&state.ledgers, self.read);
@@ -92,7 +94,7 @@ impl Subscription {
         }
     }
 
-    /// What holds the subscription as a whole.
+    /// Returns the reason why the whole subscription is not delivering, if any.
     pub(crate) fn wait(
         &self,
         cx: &Context,
@@ -103,7 +105,8 @@ impl Subscription {
         if self.resetting {
             return Some(Wait::new(Cause::Seeking, Severity::Waiting, 0));
         }
-        // The compactor's subscription never has a consumer. An operator who deleted it for that would lose the view.
+        // The compactor's subscription never has a consumer. Reporting that could lead an operator
+        // to delete it and lose the compacted view.
         if backlog.entries == 0 || self.is_compaction() {
             return None;
         }
@@ -128,7 +131,8 @@ impl Subscription {
         if let Some(held) = self.throttle_stats().held.filter(|_| backlog.deliverable) {
             return Some(rate_wait(held));
         }
-        // During a recall the holder may have left.
+        // While a consumer's pending entries are being requeued, the consumer that holds the keys
+        // may already have left.
         let keys = self
             .dispatcher
             .keys()
@@ -143,7 +147,8 @@ impl Subscription {
         (!backlog.deliverable).then(|| self.idle_wait(backlog, since, now))?
     }
 
-    /// For a topic that waits for a read: whether that is all that has kept entries from a consumer for a while.
+    /// For a topic that is waiting for a storage read: reports the read if it alone has delayed
+    /// delivery for a long time.
     pub(crate) fn read_wait(&self, backlog: Backlog, now: Now) -> Option<Wait> {
         let since = self.last_delivery_ms(now)?;
         let is_due = backlog.deliverable && self.dispatcher.is_ready(&self.consumers);
@@ -157,7 +162,7 @@ impl Subscription {
         deliveries.max()
     }
 
-    /// Why a backlog has nothing to deliver.
+    /// Returns the reason why a non-empty backlog has nothing to deliver.
     fn idle_wait(&self, backlog: Backlog, since: u64, now: Now) -> Option<Wait> {
         if backlog.unselected > 0 {
             return Some(Wait::new(
@@ -180,7 +185,7 @@ impl Subscription {
             .then(|| Wait::new(wait.cause, Severity::Waiting, since))
     }
 
-    /// What holds a subscription that is a replicator.
+    /// Returns the reason why a replicator's subscription is not making progress, if any.
     pub(crate) fn replicator_wait(&self, backlog: Backlog, now: Now) -> Option<Wait> {
         let replicator = self.replicator.as_ref()?;
         if let Some(position) = backlog.unreadable {
@@ -227,7 +232,8 @@ impl Subscription {
         backlog.paused.then_some((cause, usage))
     }
 
-    /// What goes wrong with single messages.
+    /// Returns the problems that concern individual messages, such as poison messages and selector
+    /// failures.
     pub(crate) fn job_waits(
         &self,
         cx: &Context,
@@ -238,7 +244,7 @@ impl Subscription {
             .chain(super::selection::wait(self, cx, state))
     }
 
-    /// The entry that consumers reject most often, if they keep rejecting it.
+    /// Reports the entry that consumers reject most often, if it looks like a poison message.
     fn poison_wait(&self, state: &TopicState) -> Option<Wait> {
         if let lost @ Some(_) = super::losses::wait(self, state) {
             return lost;
@@ -256,7 +262,8 @@ impl Subscription {
         (times >= POISON_REDELIVERIES).then(|| Wait::new(cause, Severity::Slowed, 0))
     }
 
-    /// What would keep the next message from one consumer, whether or not there is such a message.
+    /// Returns the reason why a consumer could not receive the next message, whether or not such a
+    /// message exists.
     pub(crate) fn consumer_wait(
         &self,
         cx: &Context,

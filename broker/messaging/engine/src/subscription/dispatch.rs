@@ -30,29 +30,30 @@ use crate::time::Now;
 use vela_log::shard::probable_len;
 use vela_log::{AckedId, Position};
 
-/// Entries that one subscription dispatches before others have their turn.
+/// Maximum number of entries that one subscription dispatches before yielding to other subscriptions.
 pub(super) const TURN_ENTRIES: usize = 4096;
-/// The same when the turn has had its [work](POLL_WORK).
+/// Number of entries after which a subscription yields once the event loop iteration has used its [work
+/// budget](POLL_WORK).
 const PASS_ENTRIES: usize = 64;
 /// The overhead of an entry in transit, counted against the consumer's window in addition to its bytes.
 pub(crate) const ENTRY_COST: usize = 64;
-/// Since this protocol version a peer understands batches.
+/// The first protocol version in which clients understand batches.
 const BATCH_VERSION: i32 = 4;
 
 /// Where a dispatched entry comes from.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 enum Source {
-    /// The dispatcher had put it aside.
+    /// The dispatcher had parked the entry because its consumer could not receive it.
     Aside,
     /// The entry is redelivered.
     Replay,
     /// A delayed entry is due.
     Due,
-    /// No ready consumer had selected the entry.
+    /// The entry was queued because no ready consumer's selector matched it.
     Queued,
-    /// The entry was never read.
+    /// The entry is read for the first time.
     New,
-    /// The entry is of the compacted view and was never read.
+    /// The entry is read from the compacted view for the first time.
     Compacted,
 }
 
@@ -113,7 +114,7 @@ impl Subscription {
         if self.unreadable.is_some() && !log.commits.readers.contains(&key.0) {
             self.unreadable = None;
         }
-        // For the entries after the last whole stride.
+        // Account for the entries after the last full `STRIDE`, which the dispatch loop has not counted.
         self.memory.note(2);
         Dispatched {
             again,
@@ -126,11 +127,11 @@ impl Subscription {
 /// The outcome of a dispatch pass.
 #[derive(Default)]
 pub(crate) struct Dispatched {
-    /// There is more to do, and only the turn is over.
+    /// Whether the pass yielded with work remaining, so that another pass should run.
     pub(crate) again: bool,
-    /// Entries were acknowledged, so ledgers may be trimmed.
+    /// Whether entries were acknowledged, so that ledgers may be trimmed.
     pub(crate) trims: bool,
-    /// Damaged entries that were skipped.
+    /// The number of damaged entries that were skipped.
     pub(crate) unreadable: u32,
 }
 
@@ -142,19 +143,20 @@ struct DispatchPass<'a, 'l> {
     key: (TopicKey, SubscriptionKey),
     hidden: Vec<Position>,
     unreadable: u32,
-    /// The entry of [`Source::Compacted`], unless it is acknowledged.
+    /// The current entry for [`Source::Compacted`], or `None` if it is acknowledged.
     compacted: Option<ViewEntry>,
-    /// The end of a run of new entries: those of its ledger after the read position and up to here are confirmed, and
-    /// nothing of them is acknowledged. The cursor does not change during a pass.
+    /// The end of a range of new entries that need no cursor lookup: all entries of this ledger from the read position
+    /// up to here are committed and wholly unacknowledged. The cursor does not change during a pass.
     untouched: Option<Position>,
     has_redeliveries: bool,
-    /// Bytes of their grants that consumers keep, because the pass has only stopped for a read or for its turn.
+    /// Bytes of their output pool grants that consumers keep after the pass, because it stopped only for a read or to
+    /// yield.
     kept: usize,
     rule: Rule,
 }
 
 impl DispatchPass<'_, '_> {
-    /// True if there is more to do and only the turn is over.
+    /// Runs the pass. Returns `true` if it yielded with work remaining.
     fn dispatch(&mut self, cx: &mut Context, now: Now) -> bool {
         if !self.sub.delayed.is_empty() {
             cx.work += delayed::read_on(self.log, self.sub, self.key.0, &self.rule, now);
@@ -173,7 +175,8 @@ impl DispatchPass<'_, '_> {
         cx.output
             .end_pass(self.key, if more { usize::MAX } else { self.kept });
         self.sub.dispatcher.end_pass();
-        // A Shared consumer's turn ends with the pass, so messages that arrive one by one go round robin.
+        // A Shared consumer's round-robin turn ends with the pass, so that messages arriving one by one rotate among
+        // the consumers.
         self.sub.consumers.end_turn();
         self.sub.consumers.settle();
         more
@@ -184,10 +187,10 @@ impl DispatchPass<'_, '_> {
         self.hand_out::<true>(cx, now)
     }
 
-    /// Dispatches entries while a consumer can take one. True if only the turn is over.
+    /// Dispatches entries while a consumer can receive one. Returns `true` if the loop yielded with work remaining.
     ///
-    /// The loop is compiled twice, so that selectors cost other subscriptions nothing. With two callers, the compiler
-    /// would not inline its steps by itself.
+    /// The loop is compiled twice, so that subscriptions without message selectors do not pay for them. Its steps are
+    /// `#[inline(always)]` because the compiler would not inline them into two callers.
     fn hand_out<const SELECTS: bool>(&mut self, cx: &mut Context, now: Now) -> bool {
         for done in 1..=self.sub.memory.pass_entries() {
             if !self.sub.dispatcher.is_ready(&self.sub.consumers)
@@ -255,7 +258,8 @@ impl DispatchPass<'_, '_> {
         true
     }
 
-    /// Reserves the memory for an entry that has to be read first. False if all consumers wait for that.
+    /// Reserves output memory for an entry that must be read from storage. Returns `false` if all consumers are waiting
+    /// for output memory.
     fn may_read(&mut self, cx: &mut Context, position: Position, source: Source) -> bool {
         let (state, log, sub) = (&*self.log.state, &self.log.commits.log, &mut *self.sub);
         if source != Source::New || log.has_cached(&state.ledgers, state.id, position) {
@@ -269,7 +273,7 @@ impl DispatchPass<'_, '_> {
                 .find(|it| sub.dispatcher.is_served(*it));
             let Some(index) = next else { return false };
             let (consumer, who) = (&mut sub.consumers[index], (self.key.0, self.key.1, index));
-            // Only once, so that a read that keeps failing holds nobody up.
+            // Reserve only once, so that a read that keeps failing does not block other consumers.
             if std::mem::replace(&mut consumer.has_reserved, true)
                 || cx.output.reserve(consumer.outlet, who, bytes)
             {
@@ -279,7 +283,8 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Counts an entry in the pool of output. False if the consumer has to wait for the pool, or for permits.
+    /// Charges an entry to the shared output memory pool. Returns `false` if the consumer must wait for pool memory or
+    /// for permits.
     #[inline(always)]
     fn admit(
         &mut self,
@@ -299,12 +304,14 @@ impl DispatchPass<'_, '_> {
         } else {
             self.sub.consumers.await_pool(index, true);
         }
-        // The read position stays, and acknowledged entries may lie between it and the run.
+        // The read position does not advance, and acknowledged entries may lie between it and the cached range, so
+        // discard that range.
         self.untouched = None;
         false
     }
 
-    /// False if the subscription delivers old entries, and those have had their share of this turn.
+    /// Returns `false` if the subscription is reading old entries and catch-up reads have used their share of this
+    /// event loop iteration.
     fn may_catch_up(&mut self) -> bool {
         self.sub.memory.note(STRIDE);
         let commits = &mut *self.log.commits;
@@ -396,17 +403,18 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Puts an entry aside if it has to wait for its delivery time. True if it has.
+    /// Holds an entry back if its delivery time has not been reached. Returns `true` if the entry was delayed.
     #[inline(never)]
     fn delay(&mut self, key: (u64, Position), source: Source, data: &[u8], now_ms: u64) -> bool {
         let (delayed, rule) = (&mut self.sub.delayed, &self.rule);
         let is_early = match source {
             _ if key.0 == 0 || !self.sub.dispatcher.tracks_pending() => return false,
-            // A stream ignores delays, whether its group has one member or shares the segment.
+            // Stream subscriptions of scalable topics ignore delivery times, whether the consumer group has one member
+            // or shares the segment.
             _ if self.sub.dispatcher.hashed() == Hashed::Bucket => return false,
             Source::New => delayed.holds_back(rule, key.0, now_ms),
             Source::Replay if self.sub.pending_acks.get(key.1).is_some() => return false,
-            // An abort also gives back entries that were acknowledged by their ids before their time.
+            // A transaction abort also requeues entries that were acknowledged by id before their delivery time.
             Source::Replay if rule.delays(key.0, now_ms) || delayed.has(key) => true,
             Source::Replay | Source::Aside | Source::Queued | Source::Compacted => return false,
             Source::Due => false,
@@ -418,7 +426,7 @@ impl DispatchPass<'_, '_> {
         is_early
     }
 
-    /// The messages of an entry that are left, if it is acknowledged or compacted in part.
+    /// Returns the ack set of an entry's remaining messages, if the entry is partly acknowledged or partly compacted.
     #[inline(always)]
     fn ack_set(&self, position: Position, source: Source) -> Option<&[i64]> {
         match source {
@@ -428,7 +436,8 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Passes over an entry that is aborted or reserved. Of one that is reserved in part, sets what is left.
+    /// Skips an entry that was aborted or is fully reserved by transactional acks. For a partly reserved entry, stores
+    /// the remaining messages in `unreserved`.
     #[cold]
     fn inspect_transactions(
         &mut self,
@@ -448,7 +457,7 @@ impl DispatchPass<'_, '_> {
         Some(self.pass(position, source))
     }
 
-    /// Goes past an entry that is not to be delivered now.
+    /// Skips an entry that is not to be delivered now.
     fn pass(&mut self, position: Position, source: Source) -> Inspected {
         self.taken(position, source);
         Inspected::Passed
@@ -463,14 +472,14 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// An entry that is not delivered counts as acknowledged.
+    /// Skips an entry that must never be delivered, and marks it for acknowledgment.
     fn hide(&mut self, position: Position, source: Source) -> Inspected {
         self.hidden.push(position);
         self.pass(position, source)
     }
 
-    /// Admits an entry to the pending acks, charges its permits, and posts it. False if it is not admitted, which costs
-    /// nothing.
+    /// Adds an entry to the pending acks, deducts its permits and sends it. Returns `false`, without deducting permits,
+    /// if the entry is not admitted.
     #[inline(always)]
     fn send(
         &mut self,
@@ -499,7 +508,7 @@ impl DispatchPass<'_, '_> {
             if admitted.is_none() && id.is_excerpt() {
                 admitted = sub.pending_acks.add_holder(position, index, permits.get());
             }
-            // Otherwise another consumer holds the entry. It is redelivered if that consumer gives it back.
+            // `None` means that another consumer holds the entry. It is redelivered if that consumer releases it.
             let Some(now) = admitted else { return false };
             unacked = now;
         }
@@ -529,7 +538,7 @@ impl DispatchPass<'_, '_> {
         sub.deliver(cx, index, permits, chosen.sent_count, delivery, now);
         if tracks {
             limits::block_if_reached(sub, cx, index, candidate, unacked);
-            // The count only rises here, which unblocks no subscription.
+            // The unacked count only rises here, so no subscription can become unblocked.
             self.unacked.settle(cx, self.key, sub);
         }
         true
@@ -537,7 +546,8 @@ impl DispatchPass<'_, '_> {
 }
 
 impl Subscription {
-    /// Whether a consumer's peer can read the entry. A peer that cannot is disconnected.
+    /// Returns whether the consumer's protocol version supports the entry. Disconnects a client that is too old for
+    /// batches.
     #[inline]
     pub(crate) fn can_read(&mut self, cx: &mut Context, index: ConsumerKey, batch: bool) -> bool {
         let consumer = &self.consumers[index];
@@ -550,8 +560,8 @@ impl Subscription {
         false
     }
 
-    /// Charges the permits of an entry of `count` messages, and posts it. It is [prepared](prepare), and counted in the pool
-    /// of output.
+    /// Deducts the permits for an entry of `count` messages and sends the entry to the consumer's session. The entry
+    /// must already be [prepared](prepare) and charged to the output pool.
     #[inline(always)]
     pub(crate) fn deliver(
         &mut self,

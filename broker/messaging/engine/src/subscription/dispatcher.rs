@@ -15,7 +15,7 @@ use crate::message::{OpenConsumer, SubType};
 use crate::settings::Settings;
 use vela_log::Position;
 
-/// The properties of an entry that a dispatcher decides by.
+/// The properties of an entry that a dispatcher uses to choose a consumer.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Candidate {
     pub(crate) position: Position,
@@ -25,7 +25,7 @@ pub(crate) struct Candidate {
     pub(crate) key_hash: u32,
 }
 
-/// What becomes of an entry.
+/// The dispatcher's decision for an entry.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Choice {
     /// The entry goes to this consumer.
@@ -59,7 +59,7 @@ impl Default for Dispatcher {
 }
 
 impl Dispatcher {
-    /// An empty dispatcher of the type that this consumer asks for.
+    /// Creates an empty dispatcher of the subscription type that the consumer requests.
     ///
     /// # Errors
     /// The consumer's hash ranges are invalid.
@@ -112,7 +112,7 @@ impl Dispatcher {
         }
     }
 
-    /// The hash of entries that matters.
+    /// Returns the kind of hash by which this dispatcher routes entries.
     pub(crate) fn hashed(&self) -> Hashed {
         match self {
             Dispatcher::Single { single, .. } if single.filters() => Hashed::Key,
@@ -173,7 +173,7 @@ impl Dispatcher {
         }
     }
 
-    /// A consumer has joined. `topic` is the topic's full name, `partition` its index.
+    /// Adds a consumer. `topic` is the topic's full name, and `partition` its partition index.
     pub(crate) fn joined(
         &mut self,
         index: ConsumerKey,
@@ -206,14 +206,15 @@ impl Dispatcher {
         Vec::new()
     }
 
-    /// Drops the statistics that the entries of a consumer have caused after it left.
+    /// Drops the Key_Shared draining statistics that a consumer's entries produced after the
+    /// consumer left.
     pub(crate) fn forget_drained(&mut self, index: ConsumerKey) {
         if let Dispatcher::KeyShared(keys) = self {
             keys.forget_drained(index);
         }
     }
 
-    /// Approximate memory for entries that are pending or put aside.
+    /// Returns the approximate memory of the parked entries, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Dispatcher::Single { .. } => 0,
@@ -222,7 +223,7 @@ impl Dispatcher {
         }
     }
 
-    /// Approximate memory that stays when nothing is in flight.
+    /// Returns the approximate memory that stays allocated when nothing is in flight, in bytes.
     pub(crate) fn kept_bytes(&self) -> usize {
         match self {
             Dispatcher::Single { .. } => 0,
@@ -231,7 +232,7 @@ impl Dispatcher {
         }
     }
 
-    /// A dispatch pass begins.
+    /// Prepares the dispatcher for a dispatch pass.
     pub(crate) fn begin_pass(
         &mut self,
         consumers: &Consumers,
@@ -251,7 +252,8 @@ impl Dispatcher {
         }
     }
 
-    /// Chooses the consumer for an entry. The dispatcher keeps an entry that it puts aside.
+    /// Chooses the consumer for an entry. If the result is [`Choice::Aside`], the dispatcher has
+    /// parked the entry.
     #[inline(always)]
     pub(crate) fn choose(
         &mut self,
@@ -282,7 +284,8 @@ impl Dispatcher {
         to.map_or(Choice::Nobody, Choice::Send)
     }
 
-    /// An entry goes to the consumer that was chosen. True if the consumer of a chunked message was forgotten for it.
+    /// Records that an entry was sent to the chosen consumer. Returns `true` if another chunked
+    /// message's consumer binding was evicted as a result.
     #[inline(always)]
     pub(crate) fn sent(&mut self, candidate: &Candidate, index: ConsumerKey) -> bool {
         match (self, candidate.chunk) {
@@ -293,12 +296,13 @@ impl Dispatcher {
         }
     }
 
-    /// The slot of an entry's key; 0 if the dispatcher ignores keys.
+    /// Returns the Key_Shared hash slot of an entry's key, or 0 for other subscription types.
     pub(crate) fn slot(&self, candidate: &Candidate) -> Slot {
         self.keys().map_or(0, |keys| keys.slot(candidate))
     }
 
-    /// Records that a consumer holds an entry. False if that would break the order of its key.
+    /// Records that an entry is pending at a consumer. Returns `false` if that would break per-key
+    /// ordering.
     #[inline(always)]
     pub(crate) fn admit(&mut self, index: ConsumerKey, candidate: &Candidate) -> bool {
         match self {
@@ -307,7 +311,8 @@ impl Dispatcher {
         }
     }
 
-    /// A consumer no longer holds an entry. True if that unblocks another entry.
+    /// Records that an entry is no longer pending at a consumer. Returns `true` if that unblocks
+    /// another entry.
     #[inline(always)]
     pub(crate) fn released(&mut self, index: ConsumerKey, slot: Slot) -> bool {
         match self {
@@ -316,7 +321,8 @@ impl Dispatcher {
         }
     }
 
-    /// Takes back an entry that no consumer holds. False if it belongs in the replay set.
+    /// Requeues an entry that is not pending at any consumer. Returns `false` if the caller must
+    /// add it to the replay set instead.
     pub(crate) fn put_back(&mut self, position: Position, slot: Slot) -> bool {
         match self {
             Dispatcher::KeyShared(keys) => {
@@ -332,7 +338,8 @@ impl Dispatcher {
         self.keys().is_none_or(KeyShared::reads_on)
     }
 
-    /// Whether an entry that was put aside could be delivered now. For tests: it scans everything.
+    /// Returns whether a parked entry could be delivered now. Intended for tests: it scans all
+    /// parked entries.
     pub(crate) fn has_aside(&self, consumers: &Consumers) -> bool {
         match self {
             Dispatcher::Single { .. } => false,
@@ -343,7 +350,7 @@ impl Dispatcher {
         }
     }
 
-    /// The first entry that was put aside and can be delivered now.
+    /// Returns the first parked entry that can be delivered now.
     #[inline(always)]
     pub(crate) fn aside(&mut self, consumers: &Consumers) -> Option<Position> {
         match self {
@@ -358,7 +365,7 @@ impl Dispatcher {
         }
     }
 
-    /// The number of entries from `first` on that were put aside.
+    /// Returns the number of parked entries at or after `first`.
     pub(crate) fn aside_from(&self, first: Position) -> usize {
         match self {
             Dispatcher::Single { .. } => 0,
@@ -367,7 +374,7 @@ impl Dispatcher {
         }
     }
 
-    /// The entries that were put aside, in order.
+    /// Returns the parked entries in log order.
     pub(super) fn all_aside(&self) -> Box<dyn Iterator<Item = Position> + '_> {
         match self {
             Dispatcher::Single { .. } => Box::new(std::iter::empty()),
@@ -384,8 +391,8 @@ impl Dispatcher {
         }
     }
 
-    /// Removes an entry that was put aside, when it is delivered or acknowledged. True if that makes room for new
-    /// entries.
+    /// Removes a parked entry when it is delivered or acknowledged. Returns `true` if that frees
+    /// capacity for new entries.
     pub(crate) fn forget(&mut self, position: Position) -> bool {
         match self {
             Dispatcher::Single { .. } => false,

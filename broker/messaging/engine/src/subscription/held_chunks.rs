@@ -1,5 +1,6 @@
-//! The chunks that consumers hold. For a negative acknowledgment the official clients name only a message's last chunk, and cannot
-//! use that alone. So the broker delivers the other chunks again too.
+//! Tracks the chunks that are pending at consumers. The official clients name only a message's last
+//! chunk in a negative acknowledgment, but need all chunks to reassemble it, so the broker
+//! redelivers the other chunks too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,28 +13,32 @@ use super::pending_acks::PendingAcks;
 use crate::keys::ConsumerKey;
 use crate::time::Now;
 
-/// Entries that are checked for each delivery, and for each measurement of the subscription's memory.
+/// Number of tracked chunks that are checked for removal on each delivery, and
+/// (`SWEEP_STEPS_AT_REST`) on each measurement of the subscription's memory.
 const SWEEP_STEPS: usize = 4;
 const SWEEP_STEPS_AT_REST: usize = 256;
 
-/// Chunks of incomplete messages that the limits of unacknowledged messages leave out. No chunk is acknowledged before the last.
+/// Maximum number of chunks of incomplete messages that are exempt from the unacked-message limits.
+/// Clients acknowledge no chunk before they have the last one.
 const CHUNKS_BEYOND: usize = 1024;
 
 #[derive(Copy, Clone)]
 struct Held {
     chunk: Chunk,
-    /// The serial number of its last delivery.
+    /// The serial number of the chunk's latest delivery.
     serial: u64,
     consumer: ConsumerKey,
 }
 
-/// Acknowledgments do not update this. A sweep removes their entries later.
+/// The chunks that are pending at consumers. Acknowledged chunks are removed lazily, by an
+/// incremental sweep.
 #[derive(Default)]
 pub(super) struct HeldChunks {
     chunks: BTreeMap<Position, Held>,
-    /// The chunks before the last one, by message and serial number.
+    /// All chunks except last chunks, ordered by message and delivery serial number.
     inner: BTreeSet<(u64, u64, Position)>,
-    /// The chunks whose consumer has not got the last one yet, by consumer and message.
+    /// The chunks of messages whose last chunk has not been delivered yet, ordered by consumer and
+    /// message.
     incomplete: BTreeSet<(ConsumerKey, u64, Position)>,
     deliveries: u64,
     swept: Option<Position>,
@@ -73,7 +78,8 @@ impl HeldChunks {
         }
     }
 
-    /// If the consumer holds this entry as a last chunk: takes the chunks of its message that were delivered before it.
+    /// If `at` is a last chunk that is pending at the consumer, removes and returns the earlier
+    /// chunks of its message.
     pub(super) fn take_earlier(
         &mut self,
         at: Position,
@@ -119,7 +125,8 @@ impl HeldChunks {
     }
 }
 
-/// The unacknowledged messages of a consumer, or of the whole subscription, without the chunks of incomplete messages.
+/// Returns the number of unacknowledged messages of a consumer, or of the whole subscription,
+/// excluding the chunks of incomplete messages.
 #[inline(never)]
 pub(super) fn acknowledgeable(sub: &Subscription, consumer: Option<ConsumerKey>) -> u64 {
     let incomplete = sub.held_chunks.as_ref().map_or(0, |held| match consumer {
@@ -136,7 +143,7 @@ pub(super) fn acknowledgeable(sub: &Subscription, consumer: Option<ConsumerKey>)
     unacked.saturating_sub(incomplete as u64)
 }
 
-/// A consumer of any subscription type gets a chunk.
+/// Records that a chunk was sent to a consumer. Called for all subscription types.
 #[cold]
 pub(super) fn note_sent(
     sub: &mut Subscription,

@@ -15,18 +15,19 @@ use crate::time::Now;
 /// Consumers that may wait for a seek to finish; more are refused.
 const MAX_WAITING: usize = 4096;
 
-/// What becomes of a consumer that wants to join.
+/// The decision on a consumer's request to join a subscription.
 pub(crate) enum Admission {
     Granted,
     /// A seek is in progress. The admission is repeated when it has finished.
     Later,
     Refused(ServerError, String),
-    /// The consumer is refused if this session, which holds what it asks for, is alive.
+    /// The consumer is rejected if this session, whose consumer conflicts with it, is still alive.
     Unless(SessionRef, ServerError, String),
 }
 
 impl Subscription {
-    /// Decides whether a consumer may join. `dispatcher` is the one that the consumer asks for.
+    /// Decides whether a consumer may join. `dispatcher` is a new dispatcher of the type that the
+    /// consumer requests.
     pub(crate) fn admission(
         &self,
         client: ClientRef,
@@ -58,7 +59,7 @@ impl Subscription {
         }
     }
 
-    /// Decides whether a consumer may join where there are consumers already.
+    /// Decides whether a consumer may join a subscription that already has consumers.
     fn admission_beside(
         &self,
         client: ClientRef,
@@ -125,8 +126,9 @@ impl Subscription {
     }
 }
 
-/// Another consumer holds what the newcomer asks for. If it is on another connection, that may be the newcomer's former
-/// connection, whose peer is dead.
+/// Handles a conflict between a new consumer and the existing `holder`. If the holder is on another
+/// connection, that may be a dead earlier connection of the same client, so the rejection is
+/// conditional.
 fn taken_by(
     holder: Option<&Consumer>,
     client: ClientRef,

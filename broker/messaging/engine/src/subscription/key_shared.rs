@@ -1,9 +1,9 @@
 //! Key_Shared: the messages of a key go to one consumer, in order.
 //!
-//! This adapts [`super::sticky`], which decides, to the dispatcher. An entry that cannot be delivered, new or
-//! redelivered, waits in the line of its key. Reading continues past it, up to a look-ahead limit, so that one consumer
-//! without permits or one draining key does not block the others. At that limit reading stops until a waiting entry can
-//! be delivered.
+//! This module adapts the routing logic in [`super::sticky`] to the dispatcher interface. A new or
+//! redelivered entry that cannot be delivered waits in the queue of its key. Reading continues past
+//! it, up to a look-ahead limit, so that one consumer without permits or one draining key does not
+//! block the others. At that limit, reading stops until a waiting entry can be delivered.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::message::KeySharedMeta;
 use crate::settings::Settings;
 use vela_log::Position;
 
-/// Entries that may wait if the settings have no limit at all.
+/// Maximum number of waiting entries if the settings specify no limit.
 const MAX_WAITING: usize = 1 << 20;
 
 /// The state of a Key_Shared subscription, apart from its consumers and pending acks.
@@ -26,28 +26,30 @@ const MAX_WAITING: usize = 1 << 20;
 pub(crate) struct KeyShared {
     policy: Policy,
     keys: Keys,
-    /// Entries that may wait, as of the last dispatch pass.
+    /// The maximum number of waiting entries, as computed in the last dispatch pass.
     look_ahead: usize,
 }
 
-/// The keys of a subscription, for statistics.
+/// Statistics on the key distribution of a Key_Shared subscription.
 #[derive(Debug)]
 pub(crate) struct KeyStatistics {
-    /// `keySharedMode`.
+    /// The Key_Shared mode, reported as `keySharedMode`.
     pub(crate) mode: &'static str,
-    /// `allowOutOfOrderDelivery`.
+    /// Whether per-key ordering is relaxed, reported as `allowOutOfOrderDelivery`.
     pub(crate) allow_out_of_order: bool,
-    /// Consumers that are not in the map have no ranges.
+    /// The statistics per consumer. Consumers without hash ranges may be absent.
     pub(crate) consumers: BTreeMap<ConsumerKey, ConsumerKeys>,
 }
 
-/// The keys of one consumer, for statistics.
+/// Statistics on the hash ranges of one Key_Shared consumer.
 #[derive(Default, Debug)]
 pub(crate) struct ConsumerKeys {
-    /// `keyHashRangeArrays`.
+    /// The consumer's hash ranges, reported as `keyHashRangeArrays`.
     pub(crate) ranges: Vec<(u32, u32)>,
-    /// `drainingHashes`: slots that move to another consumer as soon as this one holds none of their entries.
+    /// Hash slots that move to another consumer as soon as this consumer has none of their entries
+    /// pending, reported as `drainingHashes`.
     pub(crate) draining: Vec<Draining>,
+    /// The number of hash slots that have finished draining, reported as
     /// `drainingHashesClearedTotal`.
     pub(crate) drained: u64,
 }
@@ -76,14 +78,14 @@ fn policy(meta: Option<&KeySharedMeta>) -> Policy {
     }
 }
 
-/// The ranges that a consumer names.
+/// Returns the hash ranges that a sticky consumer requests.
 fn ranges(meta: Option<&KeySharedMeta>) -> &[(i32, i32)] {
     meta.filter(|meta| meta.sticky)
         .map_or(&[], |meta| meta.ranges.as_slice())
 }
 
 impl KeyShared {
-    /// With the policy of the first consumer.
+    /// Creates the state with the Key_Shared policy of the subscription's first consumer.
     pub(crate) fn new(meta: Option<&KeySharedMeta>, settings: &Settings) -> Self {
         let policy = policy(meta);
         let ring_points = settings
@@ -102,7 +104,7 @@ impl KeyShared {
         self.policy
     }
 
-    /// Scans every slot that has pending entries.
+    /// Collects the statistics. Scans every hash slot that has pending entries.
     pub(crate) fn statistics(&self) -> KeyStatistics {
         let mut consumers: BTreeMap<ConsumerKey, ConsumerKeys> = BTreeMap::new();
         for (slots, owner) in self.keys.shares() {
@@ -127,7 +129,7 @@ impl KeyShared {
     /// Checks that a consumer with the same policy may join.
     ///
     /// # Errors
-    /// There are no slots for it.
+    /// No hash slots can be assigned to the consumer.
     pub(crate) fn check(&self, meta: Option<&KeySharedMeta>) -> Result<(), Refused> {
         self.keys.check(ranges(meta))
     }
@@ -173,8 +175,9 @@ impl KeyShared {
         self.keys.shrink_tables();
     }
 
-    /// A dispatch pass begins: the mark-delete position may have moved, some consumers can take entries again, and the
-    /// settings or the number of consumers may have changed.
+    /// Prepares for a dispatch pass. Since the last pass, the mark-delete position may have moved,
+    /// consumers may have become ready, and the settings or the number of consumers may have
+    /// changed.
     pub(crate) fn begin_pass(
         &mut self,
         consumers: &Consumers,
@@ -226,7 +229,8 @@ impl KeyShared {
         admitted
     }
 
-    /// A consumer no longer holds an entry. True if a waiting entry can be delivered now.
+    /// Records that an entry is no longer pending at a consumer. Returns `true` if a waiting entry
+    /// can now be delivered.
     pub(crate) fn released(&mut self, index: ConsumerKey, slot: Slot) -> bool {
         self.keys.released(member(index), slot)
     }
@@ -279,7 +283,8 @@ impl KeyShared {
         self.keys.waiting() < self.look_ahead
     }
 
-    /// Whether a waiting entry could be delivered now. For tests: it scans all lines.
+    /// Returns whether a waiting entry could be delivered now. Intended for tests: it scans all
+    /// per-key queues.
     pub(crate) fn has_next(&self, consumers: &Consumers) -> bool {
         let mut ready = self.keys.ready();
         ready.any(|index| {
@@ -296,7 +301,7 @@ impl KeyShared {
     }
 }
 
-/// Entries that may wait.
+/// Returns the maximum number of waiting entries (the look-ahead limit).
 fn look_ahead(consumers: usize, settings: &Settings) -> usize {
     // 0 = no limit.
     let least = |per_consumer: u32, per_subscription: u32| {

@@ -1,14 +1,16 @@
-//! Large trees that a subscription no longer needs. Freeing them at once would take tens of milliseconds.
+//! Incremental freeing of large collections that a subscription no longer needs. Freeing one at
+//! once could take tens of milliseconds.
 
-/// Items that are freed at a time.
+/// Number of items freed per step.
 const STEP_ITEMS: usize = 4096;
 
-/// What is still to be freed.
+/// Collections that are waiting to be freed incrementally.
 #[derive(Default)]
 pub(crate) struct Leftovers(Vec<Box<dyn ExactSizeIterator<Item = ()> + Send>>);
 
 impl Leftovers {
-    /// Empties a collection. A small one is freed at once.
+    /// Takes the contents of a collection to free them later. A small collection is freed
+    /// immediately.
     pub(crate) fn take<C>(&mut self, collection: &mut C)
     where
         C: Default + IntoIterator,

@@ -1,8 +1,10 @@
-//! Deliveries that end with a lost connection, as when a job kills its worker.
+//! Counts deliveries that end with a lost connection, for example because a message crashes its
+//! consumer.
 //!
-//! A consumer also holds what it has only prefetched, and what it has finished a moment ago. So its oldest entries become
-//! *suspects*, and whoever gets one of those gets no further entry until it is done. A loss is counted only for a message that was
-//! held alone.
+//! A consumer's pending entries also include messages that it has only prefetched or has just
+//! finished. So its oldest entries become *suspects*, and a consumer that receives a suspect gets
+//! no further entry until it has handled that one (a *trial*). A loss is counted only for a message
+//! that was the consumer's only pending message.
 
 use std::collections::BTreeMap;
 
@@ -16,20 +18,23 @@ use super::redeliveries::Failure;
 use crate::admin::diagnosis::{Cause, JobCause, Severity, Wait};
 use crate::keys::ConsumerKey;
 
-/// Entries that one loss makes suspects.
+/// Number of a lost consumer's oldest pending entries that become suspected of having crashed it.
 const SUSPECTS_EACH: usize = 32;
-/// Suspects of a subscription. Then it begins again with those of the last loss.
+/// Maximum number of suspected entries per subscription. At the limit, only those of the latest
+/// lost connection are kept.
 const SUSPECTS_MAX: usize = 4096;
-/// Losses with the same oldest entry from which a diagnosis names it.
+/// Number of lost connections with the same oldest pending entry after which the diagnosis reports
+/// that entry.
 const NAMED_FROM: u32 = 3;
 
-/// A trial ends after one to two of these periods, milliseconds. Its consumer may acknowledge only when it has several messages.
+/// Timer period in milliseconds. A consumer that receives a suspected entry is blocked for at most
+/// one to two periods, because it may only acknowledge once it has several messages.
 const TRIAL_MS: u64 = 15_000;
 
 #[derive(Copy, Clone)]
 struct Trial {
     entry: Position,
-    /// The periods that have ended since.
+    /// The number of timer periods that have ended since the delivery.
     age: u8,
 }
 
@@ -39,7 +44,7 @@ impl Trial {
     }
 }
 
-/// The last delivery of a suspect.
+/// The latest delivery of an entry that is suspected of crashing consumers.
 #[derive(Copy, Clone, Default)]
 struct Suspect {
     serial: u64,
@@ -48,20 +53,22 @@ struct Suspect {
 
 #[derive(Default)]
 pub(crate) struct Losses {
-    /// The oldest entry of the last lost consumer, and of how many in a row.
+    /// The oldest pending entry of the last lost consumer, and how many consecutive lost consumers
+    /// had that same oldest entry.
     oldest: Option<(Position, u32)>,
     /// The last entry that was sent although it exceeds `maxMessageSize`. The Java client drops its connection then.
     oversized: Option<Position>,
     suspects: BTreeMap<Position, Suspect>,
-    /// Deliveries of suspects so far.
+    /// The total number of deliveries of suspected entries.
     deliveries: u64,
-    /// The last suspect that each consumer has got.
+    /// The suspected entry that each consumer received last.
     trials: BTreeMap<ConsumerKey, Trial>,
     has_timer: bool,
 }
 
 impl Losses {
-    /// The time for a new timer, if a trial needs one.
+    /// Returns the deadline for a new timer, if a consumer is blocked on a suspected entry and no
+    /// timer is set.
     #[cold]
     pub(crate) fn start_timer(&mut self, now_ms: u64) -> Option<u64> {
         let starts = !self.has_timer && self.trials.values().any(|it| !it.is_over());
@@ -76,7 +83,8 @@ impl Losses {
             .for_each(|it| it.age = it.age.saturating_add(1));
     }
 
-    /// A consumer has rejected an entry, and so has survived it. If it had only a part, the rest stays suspect.
+    /// Clears the suspicion on an entry, because a consumer that negatively acknowledges it has
+    /// survived it. If the consumer had only part of the batch, the rest stays suspected.
     pub(super) fn acquit(&mut self, entry: Position, consumer: ConsumerKey, is_part: bool) {
         if !is_part {
             self.suspects.remove(&entry);
@@ -85,7 +93,8 @@ impl Losses {
             .retain(|key, it| it.entry != entry || (is_part && *key != consumer));
     }
 
-    /// The entries of the suspect message that a consumer has got first. It may have only prefetched the others.
+    /// Returns the entries of the first suspected message that was delivered among `held`. The
+    /// consumer may have only prefetched the later ones.
     fn first_message(&self, held: &[Position]) -> Vec<Position> {
         let suspects = held
             .iter()
@@ -108,7 +117,8 @@ impl Losses {
     }
 }
 
-/// The connection of a consumer is lost. With `counts`, the caller then raises the counts of the uncounted entries.
+/// Records that a consumer's connection was lost. If `counts` is set, the caller must then raise
+/// the redelivery counts of the entries in `sub.uncounted`.
 pub(crate) fn note(
     sub: &mut Subscription,
     state: &TopicState,
@@ -128,7 +138,7 @@ pub(crate) fn note(
     if !counts {
         return;
     }
-    // A suspect that was held for so long was not merely prefetched.
+    // A suspected entry that was pending for a whole trial period was not merely prefetched.
     let trial = losses
         .trials
         .remove(&consumer)
@@ -155,7 +165,8 @@ pub(crate) fn note(
     );
 }
 
-/// A consumer gets an entry. True if it must get no more for now.
+/// Records a delivery. Returns `true` if the entry is suspected of crashing consumers, so that this
+/// consumer must be blocked for now.
 #[inline(always)]
 pub(super) fn tries_suspect(
     sub: &mut Subscription,
@@ -178,7 +189,7 @@ pub(super) fn tries_suspect(
             age: 0,
         },
     )));
-    // The next measurement sets its timer.
+    // Force a memory measurement, which also starts the trial timer.
     sub.memory.note(if is_trial { usize::MAX } else { 0 });
     is_trial
 }
@@ -199,7 +210,8 @@ pub(super) fn note_oversized(sub: &mut Subscription, at: Position) {
     sub.losses.get_or_insert_default().oversized = Some(at);
 }
 
-/// The finding of an entry that is too large, or whose losses are not counted.
+/// Returns a diagnosis for an oversized entry, or for an entry that repeatedly coincides with lost
+/// connections that are not counted.
 pub(super) fn wait(sub: &Subscription, state: &TopicState) -> Option<Wait> {
     if let Some(at) = sub
         .losses

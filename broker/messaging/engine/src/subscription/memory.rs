@@ -1,7 +1,9 @@
-//! The memory that a subscription holds for single messages, and what waits while the broker has no more.
+//! Accounts for a subscription's per-message memory, and pauses the subscription when the broker is
+//! out of memory.
 //!
-//! Only what would add memory waits. Redeliveries, the entries in the cursor's holes, and the acknowledgments that
-//! close holes all go on, so consumers can work a subscription out of its pause.
+//! Only operations that would add memory are paused. Redeliveries, dispatch of the entries in the
+//! cursor's acknowledgment holes, and acknowledgments that close holes all continue, so consumers
+//! can work a subscription out of its pause.
 
 use vela_limiter::{Account, Charge, Kind, Owner, Promise};
 use vela_log::{Position, TopicState};
@@ -15,33 +17,40 @@ use super::leftovers::Leftovers;
 use crate::message::{AckedId, Refusal};
 use crate::name::{Domain, TopicName};
 
-/// Bytes of acknowledgments, or of entries in flight, above which a subscription pauses if its tenant gets no more.
+/// Bytes of acknowledgment state, or of in-flight entry state, above which a subscription pauses if
+/// its tenant gets no more memory.
 const MUCH_BYTES: usize = 64 << 10;
-/// The same if the reserve for small tenants is used up too.
+/// The pause threshold in bytes once the memory reserve for small tenants is also used up.
 const LITTLE_BYTES: usize = 4 << 10;
-/// The same if many subscriptions [crowd](is_crowded) the headroom.
+/// The pause threshold in bytes when, in addition, many subscriptions together [fill](is_crowded)
+/// the memory headroom.
 const LEAST_BYTES: usize = 512;
-/// Pending entries at which a [slowed](is_slowed) subscription pauses.
+/// Number of pending entries at which a subscription that is [throttled for memory](is_slowed)
+/// pauses.
 const SMALL_WINDOW: usize = 16;
-/// Entries of its dispatch passes.
+/// Maximum number of entries per dispatch pass of a subscription that is throttled for memory.
 const SHORT_PASS: usize = 8;
-/// What deliveries can add to a Shared subscription before the smallest window pauses it.
+/// Bytes that deliveries can add to a Shared subscription's state before the smallest window pauses
+/// it.
 const SHARED_PROMISE: usize = 2 << 10;
-/// The same with a table of keys.
+/// Like `SHARED_PROMISE`, for a Key_Shared subscription, which also has a table of keys.
 const KEY_SHARED_PROMISE: usize = 3 << 10;
-/// The part of these that stays allocated after the first delivery.
+/// Bytes of a subscription's promised memory that stay allocated after the first delivery.
 const FIRST_DELIVERY: usize = 1 << 10;
-/// Less is part of the fixed cost of a subscription.
+/// State smaller than this many bytes is not charged separately; it counts as part of a
+/// subscription's fixed cost.
 const CHARGED_BYTES: usize = LEAST_BYTES;
-/// A larger cursor is measured after each ACK, because a single one may free all of it.
+/// A cursor larger than this many bytes is measured after every ACK, because a single ACK may free
+/// all of it.
 const WATCHED_BYTES: usize = 16 << 10;
-/// Entries, ids and words of ack sets that are handled between two measurements.
+/// Number of entries, message ids and ack set words that are processed between two memory
+/// measurements.
 const MEASURE_EVERY: usize = 64;
-/// A longer ACK is always screened.
+/// An ACK with more message ids than this is always checked against the memory limit.
 const UNSCREENED_IDS: usize = 1024;
-/// How often a paused subscription asks for memory, in milliseconds.
+/// Interval at which a paused subscription checks for free memory, in milliseconds.
 const RETRY_MS: u64 = 250;
-/// The memory of a position in a tree that is half full, with a small value.
+/// Approximate bytes for one position with a small value in a half-full B-tree.
 pub(super) const POSITION_BYTES: usize = 40;
 
 pub(super) const NO_ROOM: Refusal = (
@@ -54,19 +63,20 @@ struct Charges {
     deliveries: Charge,
 }
 
-/// A subscription's part in the account.
+/// A subscription's charges in the broker's memory account, and its pause state.
 pub(crate) struct Memory {
     charges: Option<Box<Charges>>,
     promise: Promise,
     pass_entries: usize,
-    /// The last entry that may be read: [`Position::LATEST`] without a pause, the end of the holes if the cursor is too
-    /// large, [`Position::EARLIEST`] if too much is in flight.
+    /// The last entry that may be read: [`Position::LATEST`] if not paused, the end of the
+    /// acknowledgment holes if the cursor is too large, or [`Position::EARLIEST`] if too much is in
+    /// flight.
     reads_through: Position,
     /// The work that is left until the next measurement.
     credit: usize,
     has_timer: bool,
     has_sent_chunks: bool,
-    /// Each measurement frees a part.
+    /// Collections waiting to be freed; each memory measurement frees a part.
     pub(super) leftovers: Leftovers,
 }
 
@@ -92,7 +102,9 @@ impl Memory {
         self.credit = self.credit.saturating_sub(work);
     }
 
-    /// No chunk is acknowledged before the last of its message, so [`SMALL_WINDOW`] could stop the subscription for good.
+    /// Records that a chunk was sent, which exempts the subscription from [`SMALL_WINDOW`]. Clients
+    /// acknowledge no chunk before the last one, so that window could stall the subscription
+    /// forever.
     pub(super) fn note_chunk(&mut self) {
         self.has_sent_chunks = true;
     }
@@ -103,7 +115,7 @@ impl Memory {
         self.credit == 0
     }
 
-    /// Whether an ACK of so many ids has to pass [`screen`].
+    /// Returns whether an ACK with `ids` message ids must be checked by [`screen`].
     #[inline]
     pub(super) fn screens(&self, ids: usize) -> bool {
         self.is_stale() || ids > UNSCREENED_IDS
@@ -118,7 +130,7 @@ impl Memory {
         self.reads_through
     }
 
-    /// Whether delayed entries that are due have to wait too.
+    /// Returns whether the memory pause also holds back delayed entries that are due.
     pub(super) fn holds_due(&self) -> bool {
         self.reads_through == Position::EARLIEST
     }
@@ -135,7 +147,8 @@ impl Memory {
         charges.map_or(0, |it| it.acknowledgments.bytes() + it.deliveries.bytes())
     }
 
-    /// The time for a new timer, if none is set and there are leftovers or paused consumers.
+    /// Returns the deadline for a new timer, if none is set and there is memory to free or dispatch
+    /// to consumers is paused.
     pub(crate) fn start_timer(&mut self, has_consumers: bool, now_ms: u64) -> Option<u64> {
         let is_paused = has_consumers && self.reads_through != Position::LATEST;
         let frees = !self.leftovers.is_empty();
@@ -149,29 +162,32 @@ impl Memory {
     }
 }
 
-/// Whether not even an owner who holds nothing gets memory.
+/// Returns whether memory is so full that even an owner that holds nothing is denied.
 fn is_exhausted(account: &Account, kind: Kind) -> bool {
     !account.has_room(kind, Owner::BROKER, 1)
 }
 
-/// Whether a quarter of the headroom is gone. Subscriptions are then measured before and after each pass.
+/// Returns whether a quarter of the memory headroom is used. Subscriptions are then measured before
+/// and after each dispatch pass.
 pub(crate) fn is_pressed(account: &Account) -> bool {
     account.committed() >= account.full_mark() + account.headroom() / 4
 }
 
-/// Whether this kind takes a notable part of the headroom. Thousands of subscriptions could fill it without any of
-/// them holding much.
+/// Returns whether this kind of memory takes more than an eighth of the headroom. Thousands of
+/// subscriptions could fill the headroom without any of them holding much.
 fn is_crowded(account: &Account, kind: Kind) -> bool {
     account.held(kind) > account.headroom() / 8
 }
 
-/// Whether the subscriptions of a topic get only a small window while the account [is pressed](is_pressed).
+/// Returns whether a topic's subscriptions are limited to a small window of pending entries while
+/// memory is [under pressure](is_pressed).
 fn is_slowed(account: &Account, topic: &TopicName) -> bool {
     is_crowded(account, Kind::Deliveries)
         && !account.has_room(Kind::Deliveries, Owner::tenant(topic.tenant()), 1)
 }
 
-/// The bytes of a kind that a subscription may hold if its tenant gets no more.
+/// Returns how many bytes of the given kind a subscription may hold when its tenant gets no more
+/// memory.
 fn allowance(account: &Account, kind: Kind) -> usize {
     match is_exhausted(account, kind) {
         true if is_crowded(account, kind) => LEAST_BYTES,
@@ -180,14 +196,15 @@ fn allowance(account: &Account, kind: Kind) -> usize {
     }
 }
 
-/// Whether a subscription that holds `bytes` of a kind must not add to them.
+/// Returns whether a subscription that holds `bytes` of the given kind must stop growing.
 fn is_too_much(account: &Account, kind: Kind, charge: &Charge, bytes: usize) -> bool {
     bytes > LEAST_BYTES
         && !account.has_room(kind, charge.owner(), 1)
         && bytes > allowance(account, kind)
 }
 
-/// What deliveries can still add to a subscription that has so many bytes in flight, however short memory is.
+/// Returns how many bytes deliveries can still add to a subscription that has `in_flight` bytes, no
+/// matter how short memory is.
 fn promised_bytes(sub: &Subscription, topic: &TopicName, in_flight: usize) -> usize {
     let whole = match sub.dispatcher {
         _ if sub.consumers.is_empty() || topic.domain() == Domain::NonPersistent => 0,
@@ -199,7 +216,8 @@ fn promised_bytes(sub: &Subscription, topic: &TopicName, in_flight: usize) -> us
     whole.saturating_sub(first + in_flight + sub.dispatcher.kept_bytes())
 }
 
-/// The bytes of the entries in flight, and of those that wait. Frees a part of the leftovers.
+/// Returns the bytes of state for in-flight entries and for waiting entries. Also frees part of the
+/// collections queued for freeing.
 #[inline]
 fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
     let Subscription {
@@ -213,16 +231,16 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         losses,
         held_chunks,
         selection,
-        // These are charged as acknowledgments.
+        // These fields are charged as acknowledgment state.
         cursor: _,
         own: _,
-        // The footprint of the topic has these.
+        // These fields are included in the topic's memory footprint.
         name: _,
         own_properties: _,
-        // Their sessions are charged for these.
+        // These fields are charged to the consumers' sessions.
         consumers: _,
         waiting: _,
-        // These are small, and part of the fixed cost.
+        // These fields are small and count as part of the subscription's fixed cost.
         role: _,
         has_ignored_selector: _,
         reserver: _,
@@ -261,7 +279,7 @@ fn delivery_bytes(sub: &mut Subscription) -> (usize, usize) {
         + dispatcher.bytes()
         + uncounted.bytes()
         + replay.len() * POSITION_BYTES;
-    // A pause would not free these, and they have bounds of their own.
+    // Pausing would not free this state, and each part has its own bound.
     let waiting = delayed.charged_bytes()
         + memory.leftovers.free_some() * POSITION_BYTES
         + dispatcher.kept_bytes()
@@ -327,16 +345,16 @@ pub(crate) fn measure(
     std::mem::replace(&mut sub.memory.reads_through, through) < through
 }
 
-/// Which acknowledgments a large cursor takes while memory is full.
+/// Decides which acknowledgments a large cursor accepts while memory is full.
 pub(super) struct Shortage<'a> {
     sub: &'a Subscription,
     state: &'a TopicState,
-    /// The reserve is used up, so no entry gets a new ack set.
+    /// Whether the memory reserve is used up too, so that no entry may get a new ack set.
     is_severe: bool,
 }
 
 impl<'a> Shortage<'a> {
-    /// `None` if there is memory for all these ids.
+    /// Returns a filter for the ids, or `None` if there is enough memory for all of them.
     pub(super) fn of<'i>(
         sub: &'a Subscription,
         state: &'a TopicState,
@@ -357,8 +375,9 @@ impl<'a> Shortage<'a> {
         })
     }
 
-    /// Whether the cursor takes an id: its entry was delivered, or it adds neither a range nor an ack set. A whole entry
-    /// that was delivered is always taken: its consumer may never learn of a refusal, and would leave a hole for good.
+    /// Returns whether the cursor accepts an id: its entry was delivered, or it adds neither a
+    /// range nor an ack set. An ack of a whole delivered entry is always accepted, because the
+    /// consumer may never see the rejection and would leave a permanent hole.
     pub(super) fn takes(&self, id: &AckedId) -> bool {
         let (sub, at) = (self.sub, id.position);
         let acks = sub.acks(self.state);
@@ -385,7 +404,8 @@ pub(super) fn screen(
     ids.sort_unstable_by_key(|id| id.position);
     let mut taken = Vec::with_capacity(ids.len());
     for run in ids.chunk_by(continues) {
-        // The others extend the range of one that is taken.
+        // If one id of a consecutive range is accepted, the others only extend its range and need
+        // no memory.
         let takes = run.iter().any(|id| shortage.takes(id));
         taken.extend(run.iter().map(|_| takes));
     }

@@ -64,7 +64,8 @@ pub(crate) const ORPHAN_MS: u64 = 60_000;
 pub(crate) struct Log<'a> {
     pub(crate) state: &'a mut TopicState,
     pub(crate) commits: &'a mut CommitLog,
-    /// Consumers see the log up to here: the last committed entry that no open transaction holds back.
+    /// The last position visible to consumers: the last committed entry that no open transaction
+    /// holds back.
     pub(crate) confirmed: Position,
     /// Index of the topic in its partitioned topic, or -1.
     pub(crate) partition: i32,
@@ -76,18 +77,19 @@ pub(crate) struct Log<'a> {
 pub(crate) struct Subscription {
     pub(crate) name: String,
     pub(crate) role: CursorRole,
-    /// The durable cursor; `None` = the cursor is `own`.
+    /// The id of the durable cursor, or `None` if the subscription is non-durable and uses `own`.
     pub(crate) cursor: Option<CursorId>,
-    /// The cursor under which transactions reserve its messages. A non-durable subscription gets one on first use.
+    /// The cursor id under which transactions reserve this subscription's messages. A non-durable
+    /// subscription is assigned one on first use.
     pub(crate) reserver: Option<CursorId>,
     /// The cursor of a non-durable subscription.
     pub(crate) own: AckState,
     /// The properties of a non-durable subscription.
     pub(crate) own_properties: Vec<(String, String)>,
-    /// The first consumer decides its type.
+    /// The dispatcher, whose type is set by the first consumer.
     pub(crate) dispatcher: Dispatcher,
     pub(crate) consumers: Consumers,
-    /// Only for Shared and Key_Shared.
+    /// The delivered but unacknowledged entries. Used only by Shared and Key_Shared subscriptions.
     pub(crate) pending_acks: PendingAcks,
     held_chunks: Option<Box<held_chunks::HeldChunks>>,
     /// The read position: the last entry that was dispatched for the first time.
@@ -101,21 +103,25 @@ pub(crate) struct Subscription {
     pub(crate) memory: Memory,
     hint: ReadHint,
     replay_hint: ReadHint,
-    /// The state in the compacted view, if the subscription has read that.
+    /// The state for reading the compacted view, if the subscription has read that view.
     compacted: Option<Box<Compacted>>,
-    /// Up to where the compacted view is acknowledged, if the cursor was moved beyond that.
+    /// The mark-delete position within the compacted view, if the cursor was moved beyond that
+    /// position.
     view_position: Option<Position>,
     /// The damaged entry that stops dispatch. It has been logged.
     unreadable: Option<Position>,
-    /// The subscription's part in dispatch rates.
+    /// The subscription's dispatch rate limiting state.
     pub(crate) throttle: Option<Box<Throttle>>,
     /// The limits on unacknowledged messages that policies set.
     pub(crate) max_unacked: MaxUnacked,
-    /// Too many unacknowledged messages: nothing new is read.
+    /// Whether the subscription has reached its limit of unacknowledged messages, so that no new
+    /// entries are read.
     pub(crate) blocked: bool,
-    /// The broker's limit on unacknowledged messages is reached: nothing new is read.
+    /// Whether the broker's limit on unacknowledged messages is reached, so that no new entries are
+    /// read.
     pub(crate) stopped: bool,
-    /// Unacknowledged messages as the core has counted them.
+    /// The number of this subscription's unacknowledged messages that is included in the core's
+    /// total.
     pub(crate) counted: u64,
     /// Messages and bytes that were sent to consumers that have left.
     pub(crate) sent_to_departed: (u64, u64),
@@ -127,9 +133,9 @@ pub(crate) struct Subscription {
     pub(crate) waiting: Vec<(ClientRef, Box<OpenConsumer>)>,
     /// Messages of a non-persistent topic that no consumer could take.
     pub(crate) dropped: Meter,
-    /// When consumers sent FLOW, including those that have left.
+    /// The times at which consumers sent FLOW, including consumers that have since left.
     pub(crate) flowed: Times,
-    /// When the mark-delete position advanced.
+    /// The times at which the mark-delete position advanced.
     pub(crate) advanced: Times,
     /// Entries that were acknowledged because of their age.
     pub(crate) expired: Meter,
@@ -139,19 +145,21 @@ pub(crate) struct Subscription {
     pub(crate) orphaned_until: Option<u64>,
     /// Since when the subscription is known to have no consumer, in monotonic milliseconds.
     pub(crate) idle_since: Option<u64>,
-    /// Its mark on a sealed segment is corrected when the log has committed.
+    /// Whether the subscription's mark on a sealed segment of a scalable topic must be updated
+    /// after the next log commit.
     pub(crate) awaits_mark: bool,
     /// Nothing is dispatched until the acknowledgments of other clusters are applied.
     pub(crate) awaits_acks: bool,
-    /// On a sealed segment: an entry of the backlog that is no cut chunk. [`Position::LATEST`] from the start of a search on.
+    /// On a sealed segment of a scalable topic: a backlog entry that is not a chunk of a message
+    /// cut off by the seal. Set to [`Position::LATEST`] once a search for such an entry starts.
     pub(crate) whole_message: Position,
-    /// What consumers held when their connections were lost.
+    /// The entries that were pending at consumers whose connections were lost.
     pub(crate) losses: Option<Box<losses::Losses>>,
-    /// Set from the first selector on.
+    /// The message selector state, created when the first selector appears.
     pub(crate) selection: Option<Box<selection::Selection>>,
-    /// A selector without effect has been logged.
+    /// Whether a warning about an ignored selector has been logged.
     has_ignored_selector: bool,
-    /// Set if the subscription is read for another cluster.
+    /// The replication state, if the subscription is a geo-replication cursor for another cluster.
     pub(crate) replicator: Option<Box<Replicator>>,
 }
 
@@ -230,17 +238,18 @@ impl Subscription {
             resetting,
             awaits_mark,
             waiting,
-            // Only a reader or a seek uses these.
+            // Only readers and seeks use these fields.
             own: _,
             own_properties: _,
             orphaned_until: _,
             reset_for: _,
-            // The residence of the topic asks about these, or keeps them in its notes.
+            // The topic's unload logic checks these fields itself, or saves them with the idle
+            // topic.
             consumers: _,
             throttle: _,
             replicator: _,
             idle_since: _,
-            // A load restores these from the log and the policies.
+            // Loading the topic restores these fields from the log and the policies.
             name: _,
             cursor: _,
             reserver: _,
@@ -248,14 +257,14 @@ impl Subscription {
             compacted: _,
             view_position: _,
             max_unacked: _,
-            // Statistics begin anew.
+            // Statistics are reset when the topic is loaded again.
             sent_to_departed: _,
             dropped: _,
             flowed: _,
             advanced: _,
             expired: _,
             oldest: _,
-            // Dispatch begins anew with the next consumer.
+            // Dispatch state is rebuilt when the next consumer connects.
             dispatcher: _,
             pending_acks: _,
             read: _,
@@ -297,7 +306,8 @@ impl Subscription {
         }
     }
 
-    /// Notes that a damaged entry stops dispatch. Only an operator may give it up.
+    /// Records and logs that a damaged entry stops dispatch. Only an operator may discard the
+    /// entry.
     fn stop_at(&mut self, topic: &TopicState, position: Position) {
         if self.unreadable.replace(position) != Some(position) {
             tracing::error!(
@@ -308,14 +318,15 @@ impl Subscription {
         }
     }
 
-    /// FLOW: a consumer grants permits.
+    /// Handles a FLOW command, with which a consumer grants permits.
     pub(crate) fn flow(&mut self, consumer: ConsumerKey, permits: u32, now_ms: u64) {
         self.consumers.flow(consumer, permits);
         self.flowed.note(now_ms);
         self.consumers[consumer].flowed.note(now_ms);
     }
 
-    /// Queues an entry for redelivery. Consumers may still hold excerpts of it.
+    /// Queues an entry for redelivery. Parts of its batch may still be pending at consumers with
+    /// selectors.
     pub(crate) fn put_back(&mut self, position: Position, slot: Slot) {
         if let Some(selection) = &mut self.selection {
             selection.unqueue(position);
@@ -325,7 +336,7 @@ impl Subscription {
         }
     }
 
-    /// Whether a consumer holds an entry, or it is queued for one.
+    /// Returns whether an entry is pending at a consumer or queued for delivery.
     fn is_in_flight(&self, position: Position) -> bool {
         self.pending_acks.get(position).is_some()
             || self.replay.contains(&position)
@@ -387,7 +398,7 @@ impl Subscription {
         }
         let limit = self.max_unacked_per_consumer(cx);
         let who = match consumer {
-            // A consumer that has left holds its entries until they are recalled.
+            // A consumer that has left still owns its pending entries until they are requeued.
             Some(gone)
                 if self.pending_acks.has_recalls() && self.consumers.find(gone).is_none() =>
             {
@@ -419,7 +430,7 @@ impl Subscription {
             return false;
         }
         if self.unreadable.is_some() {
-            // It may stand before a damaged entry.
+            // Dispatch may be stopped at a damaged entry.
             return false;
         }
         let new = || {

@@ -17,22 +17,24 @@ use crate::keys::ConsumerKey;
 use vela_base::invariant::{broken, subtract};
 use vela_log::Position;
 
-/// Positions in a page: the bits of a [`Mask`].
+/// Number of positions in a page, equal to the number of bits in a [`Mask`].
 const PAGE: i64 = 64;
 
-/// The memory of a page beside its entries.
+/// Memory overhead of a page in bytes, excluding its entries.
 const PAGE_BYTES: usize = 128;
 
-/// Entries of a page, the first in the lowest bit.
+/// A bit set of the entries in a page; the lowest bit is the first entry.
 type Mask = u64;
 
-/// The first position of an entry's page, and the entry's bit.
+/// Returns the first position of the page that contains `position`, and the entry's bit within that
+/// page.
 fn locate(position: Position) -> (Position, Mask) {
     let first = Position::new(position.ledger, position.entry & !(PAGE - 1));
     (first, 1 << (position.entry & (PAGE - 1)))
 }
 
-/// The reverse, for a mask that is not empty.
+/// Returns the positions of the bits in `mask` for the page that starts at `first`. The mask must
+/// not be zero.
 fn positions_of(first: Position, mask: Mask) -> impl Iterator<Item = Position> {
     let rest = |mask: &Mask| Some(mask & (mask - 1)).filter(|rest| *rest != 0);
     std::iter::successors(Some(mask), rest).map(move |mask| {
@@ -40,24 +42,24 @@ fn positions_of(first: Position, mask: Mask) -> impl Iterator<Item = Position> {
     })
 }
 
-/// An entry that a consumer holds.
+/// An entry that was delivered to a consumer and is not fully acknowledged.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) struct Held {
     pub(crate) owner: ConsumerKey,
-    /// Unacknowledged messages of the entry.
+    /// The number of unacknowledged messages of the entry.
     pub(crate) open: u32,
-    /// All messages of the entry.
+    /// The total number of messages in the entry.
     pub(crate) batch: u32,
-    /// Key_Shared: the slot of its key, else 0.
+    /// The hash slot of the entry's key on a Key_Shared subscription, otherwise 0.
     pub(crate) slot: Slot,
 }
 
-/// Why a consumer's entries are [taken back](super::recall).
+/// The reason why all of a consumer's pending entries are [requeued](super::recall).
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(super) enum Recall {
     /// The consumer has left.
     Left,
-    /// The consumer has asked for them again, which counts as a redelivery.
+    /// The consumer has requested redelivery, which raises the entries' redelivery counts.
     Requested,
 }
 
@@ -80,7 +82,8 @@ impl Page {
             .filter(|_| self.mask & bit != 0)
     }
 
-    /// Removes the entries of `wanted` that the page has, and hands each with its bit to `each`, in order.
+    /// Removes the page's entries that are in `wanted`, and calls `each` with each entry and its
+    /// bit, in order.
     fn take(&mut self, wanted: Mask, mut each: impl FnMut(Mask, Held)) {
         let mut left = self.mask;
         self.held.retain(|held| {
@@ -98,11 +101,12 @@ impl Page {
     }
 }
 
-/// What one consumer holds.
+/// The pending entries of one consumer.
 #[derive(Default, PartialEq, Debug)]
 struct Share {
     pages: BTreeMap<Position, Mask>,
-    /// An entry alone may claim `i32::MAX` messages, so they do not fit in 32 bits.
+    /// The number of unacknowledged messages. A single entry may claim `i32::MAX` messages, so 32
+    /// bits are not enough.
     unacked: u64,
 }
 
@@ -113,7 +117,8 @@ struct Shares {
 }
 
 impl Shares {
-    /// Returns the unacknowledged messages that the owner has then.
+    /// Adds an entry to a consumer's pending entries. Returns the consumer's new number of
+    /// unacknowledged messages.
     #[inline(always)]
     fn add(&mut self, owner: ConsumerKey, page: Position, bit: Mask, messages: u64) -> u64 {
         let share = self.by_owner.entry(owner).or_default();
@@ -126,7 +131,8 @@ impl Shares {
         share.unacked
     }
 
-    /// Takes messages off a share, and the entries of `mask` with them.
+    /// Subtracts `messages` from a consumer's unacknowledged count, and removes the entries in
+    /// `mask` from its pending entries.
     fn remove(&mut self, owner: ConsumerKey, page: Position, mask: Mask, messages: u64) {
         let Some(share) = self.by_owner.get_mut(&owner) else {
             return broken!("{owner:?} holds entries after {page} and has no share");
@@ -145,23 +151,25 @@ impl Shares {
     }
 }
 
-/// The entries of a subscription that consumers hold. Only selectors give an entry several [holders].
+/// The entries of a subscription that are delivered but not acknowledged. An entry has several
+/// [holders] only if consumers use message selectors.
 ///
-/// Bounded by the unacknowledged messages that a subscription and a consumer may have.
+/// The size is bounded by the per-subscription and per-consumer limits on unacknowledged messages.
 #[derive(Default, Debug)]
 pub(crate) struct PendingAcks {
-    /// By their first position. None is empty.
+    /// The pages, keyed by their first position. No page is empty.
     pages: BTreeMap<Position, Page>,
-    /// The holders of an entry beside the one in its page. No list is empty.
+    /// Additional consumers that hold part of an entry, besides the one recorded in its page. No
+    /// list is empty.
     further: BTreeMap<Position, Vec<Held>>,
     shares: Shares,
-    /// The owners whose entries are being taken back.
+    /// The consumers whose pending entries are being requeued, with the reason.
     recalls: BTreeMap<ConsumerKey, Recall>,
 }
 
 impl PendingAcks {
-    /// Assigns an entry to a consumer, and returns the unacknowledged messages that the consumer has then. `None`, and
-    /// nothing changes, if the entry is pending already.
+    /// Records an entry as pending at a consumer, and returns the consumer's new number of
+    /// unacknowledged messages. Returns `None` and changes nothing if the entry is already pending.
     #[inline(always)]
     pub(crate) fn admit(
         &mut self,
@@ -175,7 +183,8 @@ impl PendingAcks {
         let page = match self.pages.last_entry() {
             Some(last) if *last.key() == first => last.into_mut(),
             last => {
-                // A full page tells of a long run, which will fill the next one too.
+                // A full previous page suggests a long sequence of consecutive entries, so
+                // preallocate the next page.
                 let full = last.is_some_and(|last| last.get().mask == Mask::MAX);
                 self.pages.entry(first).or_insert_with(|| Page {
                     mask: 0,
@@ -214,7 +223,7 @@ impl PendingAcks {
             .flat_map(|(first, page)| positions_of(*first, page.mask))
     }
 
-    /// The first entries that a consumer holds.
+    /// Returns the oldest `count` entries that are pending at a consumer.
     pub(super) fn oldest_of(&self, owner: ConsumerKey, count: usize) -> Vec<Position> {
         let pages = self
             .shares
@@ -273,7 +282,7 @@ impl PendingAcks {
         }
     }
 
-    /// Notes that all entries of a consumer are to be taken back.
+    /// Marks all of a consumer's pending entries to be requeued.
     pub(super) fn recall(&mut self, owner: ConsumerKey, why: Recall) {
         if self.unacked_of(owner) > 0 {
             self.recalls.entry(owner).or_insert(why);
@@ -292,8 +301,9 @@ impl PendingAcks {
             .map(|(owner, why)| (*owner, *why))
     }
 
-    /// Removes a consumer's first `count` entries and its others in their pages, and returns them in order. A recall
-    /// ends with the last entry.
+    /// Removes a consumer's oldest `count` entries, rounded up to whole pages, and returns them in
+    /// order. Removing the consumer's last entry completes its recall (the requeuing of all its
+    /// entries).
     pub(super) fn take_oldest(
         &mut self,
         owner: ConsumerKey,
@@ -326,7 +336,7 @@ impl PendingAcks {
         taken
     }
 
-    /// Removes the entries of `wanted` that a page has, and hands them to `each` in order.
+    /// Removes a page's entries that are in `wanted`, and calls `each` for them in order.
     fn take_of_page(
         &mut self,
         first: Position,
@@ -336,7 +346,7 @@ impl PendingAcks {
         let Entry::Occupied(mut page) = self.pages.entry(first) else {
             return;
         };
-        // Consecutive entries of one owner leave its share together.
+        // Update the per-consumer counts once for each sequence of entries with the same consumer.
         let mut run: Option<(ConsumerKey, Mask, u64)> = None;
         page.get_mut().take(wanted, |bit, held| {
             if let Some((owner, mask, messages)) = run.take_if(|run| run.0 != held.owner) {
@@ -359,7 +369,7 @@ impl PendingAcks {
         }
     }
 
-    /// The number of entries from `first` on.
+    /// Returns the number of pending entries at or after `first`.
     pub(crate) fn entries_from(&self, first: Position) -> usize {
         let (start, bit) = locate(first);
         let all: usize = self
@@ -370,24 +380,25 @@ impl PendingAcks {
         all - self.pages.get(&start).map_or(0, |page| page.index(bit))
     }
 
-    /// Unacknowledged messages of a consumer.
+    /// Returns the number of unacknowledged messages of a consumer.
     pub(crate) fn unacked_of(&self, owner: ConsumerKey) -> u64 {
         let share = self.shares.by_owner.get(&owner);
         share.map_or(0, |share| share.unacked)
     }
 
-    /// Unacknowledged messages of all consumers.
+    /// Returns the number of unacknowledged messages of all consumers.
     pub(crate) fn unacked(&self) -> u64 {
         self.shares.unacked
     }
 
-    /// Whether an entry has been pending. The first one allocates the tree and the table, which then stay.
+    /// Returns whether any entry has ever been pending. The first entry allocates the B-tree and
+    /// the hash table, which then stay allocated.
     pub(super) fn is_allocated(&self) -> bool {
         self.shares.by_owner.capacity() > 0
     }
 
-    /// Approximate memory, from counts that are kept anyway. It is too high for scattered batches. Further holders are
-    /// charged with their excerpts.
+    /// Estimates the memory in bytes from existing counters. The estimate is too high for scattered
+    /// batches. Additional holders of an entry are charged with their selector excerpts instead.
     pub(super) fn bytes(&self) -> usize {
         let pages = self.pages.len();
         let entries = (pages * PAGE as usize).min(self.unacked() as usize);
@@ -399,7 +410,7 @@ impl PendingAcks {
         *self = PendingAcks::default();
     }
 
-    /// Checks that the pages and the shares agree.
+    /// Checks that the pages and the per-consumer counts are consistent.
     pub(crate) fn audit(&self) -> Result<(), String> {
         let mut shares = Shares::default();
         for (first, page) in &self.pages {

@@ -12,8 +12,9 @@
 pub(crate) struct Permits(u32);
 
 impl Permits {
-    /// The cost of an entry of `count` messages of which the `ack_set` leaves some open (bit 1; empty = all). `None` if
-    /// it leaves none: such an entry is not delivered.
+    /// Returns the permits needed for an entry of `count` messages. Set bits in `ack_set` are
+    /// unacknowledged messages; an empty set means all. Returns `None` if no message is left, in
+    /// which case the entry is not delivered.
     pub(crate) fn finalize(count: u32, ack_set: &[i64]) -> Option<Self> {
         let permits = if ack_set.is_empty() {
             count
@@ -23,18 +24,19 @@ impl Permits {
         (permits > 0).then_some(Permits(permits))
     }
 
-    /// The cost of an entry for the pump, whose permits are bytes: a number of messages would not bound its memory.
+    /// Returns the permits needed to hand an entry to the geo-replication sender (pump). Its
+    /// permits are bytes, because a message count would not bound its memory.
     pub(crate) fn of_bytes(entry: &[u8]) -> Self {
         Permits(u32::try_from(entry.len() + super::ENTRY_COST).unwrap_or(u32::MAX))
     }
 
-    /// In messages, or in bytes for the pump.
+    /// Returns the number of permits: messages, or bytes for the geo-replication sender.
     pub(crate) fn get(self) -> u32 {
         self.0
     }
 }
 
-/// Messages of a batch of `count` that a set leaves open (bit 1).
+/// Counts the unacknowledged messages (set bits) of an ack set for a batch of `count` messages.
 fn open_messages(ack_set: &[i64], count: u32) -> u32 {
     let mut left = u64::from(count);
     let mut open = 0;
@@ -69,19 +71,20 @@ pub(crate) struct Account {
     parked: i64,
     /// The highest balance so far.
     peak: i64,
-    /// Permits that the client may return for messages that were not delivered: the sum of B - P.
+    /// Permits that the client may return for messages that were never delivered: the sum of batch
+    /// size minus delivered messages.
     suspect: u64,
-    /// The sum of its FLOWs.
+    /// The total permits granted by FLOW commands.
     granted: u64,
-    /// The sum of P delivered.
+    /// The total permits consumed by deliveries.
     spent: u64,
-    /// Credit that the rule above took back.
+    /// The total permits taken back because the client returned more than it was sent.
     reclaimed: u64,
-    /// Credit for discarded batches.
+    /// The total permits refunded for batches that the client discarded.
     refunded: u64,
-    /// The largest P so far.
+    /// The most permits that a single delivery has consumed.
     largest: u32,
-    /// Messages per delivered entry; 0 before the first.
+    /// The moving average of messages per delivered entry; 0 before the first delivery.
     average: f64,
     /// Entries and messages sent since the average was last brought up to date.
     recent: (u32, u64),
@@ -96,7 +99,8 @@ impl Account {
         }
     }
 
-    /// Messages the consumer may still be sent; below zero after a batch that was larger. Never clamped.
+    /// Returns the available permits. The value is negative after a batch larger than the balance,
+    /// and is never clamped.
     #[inline]
     pub(crate) fn balance(&self) -> i64 {
         self.balance
@@ -112,8 +116,9 @@ impl Account {
         self.credit(i64::from(permits))
     }
 
-    /// Credits all but one of the permits of a discarded batch; of the largest so far, if they are not known any more.
-    /// The balance never passes its peak by that. Returns its change.
+    /// Refunds all but one of the permits of a batch that the client discarded. If `permits` is
+    /// unknown, the largest delivery so far is assumed. The refund never raises the balance above
+    /// its peak. Returns the change of the balance.
     pub(crate) fn refund(&mut self, permits: Option<u32>) -> i64 {
         let lost = i64::from(permits.unwrap_or(self.largest)) - 1;
         let refund = lost.min(self.peak - self.balance - self.parked).max(0);
@@ -123,7 +128,8 @@ impl Account {
         refund
     }
 
-    /// Credits the parked permits. Returns the change of the balance.
+    /// Credits the permits that arrived while the consumer was blocked. Returns the change of the
+    /// balance.
     pub(crate) fn unpark(&mut self) -> i64 {
         let parked = std::mem::take(&mut self.parked);
         self.credit(parked)
@@ -156,7 +162,7 @@ impl Account {
         -cost
     }
 
-    /// Nothing was sent since the last [`Account::settle`].
+    /// Returns whether nothing was sent since the last [`Account::settle`].
     pub(crate) fn is_settled(&self) -> bool {
         self.recent.0 == 0
     }
@@ -258,7 +264,8 @@ mod tests {
         assert!((account.average() - 16.0).abs() < 1e-9);
     }
 
-    /// Ten half-acked batches, each returned whole, by a queue of 1000.
+    /// A client with a receiver queue of 1000 gets ten half-acknowledged batches, and returns
+    /// permits for each whole batch.
     #[test]
     fn whole_returns_of_half_batches_do_not_inflate() {
         let mut account = Account::new(true);

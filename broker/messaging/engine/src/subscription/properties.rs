@@ -1,5 +1,5 @@
-//! The stored properties of a durable subscription. The initial ones are in the record of its cursor. Replacements are
-//! a property of the topic, a JSON list of pairs.
+//! The stored properties of a durable subscription. The initial properties are in the cursor's log
+//! record. Updated properties are stored as a topic property that holds a JSON list of pairs.
 
 use crate::commit::CommitLog;
 use vela_log::TopicState;
@@ -8,7 +8,7 @@ fn key(subscription: &str) -> String {
     format!("subscription/{subscription}")
 }
 
-/// Deletes the replaced properties of a deleted subscription.
+/// Deletes the updated properties of a deleted subscription.
 pub(crate) fn forget(commits: &mut CommitLog, state: &mut TopicState, subscription: &str) {
     let key = key(subscription);
     if state.properties.contains_key(&key) {
@@ -16,12 +16,12 @@ pub(crate) fn forget(commits: &mut CommitLog, state: &mut TopicState, subscripti
     }
 }
 
-/// The properties that have replaced the initial ones, if any have.
+/// Returns the subscription's updated properties, or `None` if it still has its initial ones.
 pub(super) fn replaced(state: &TopicState, subscription: &str) -> Option<Vec<(String, String)>> {
     serde_json::from_slice(state.properties.get(&key(subscription))?).ok()
 }
 
-/// The bytes that they take.
+/// Returns the memory of the subscription's updated properties, in bytes.
 pub(crate) fn replaced_bytes(state: &TopicState, subscription: &str) -> u64 {
     if state.properties.is_empty() {
         return 0;

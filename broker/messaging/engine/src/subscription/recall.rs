@@ -1,10 +1,12 @@
-//! Taking back all entries of a consumer that has left, or has asked for them again.
+//! Recalls: requeuing all pending entries of a consumer that has left or has requested redelivery.
 //!
-//! They may be too many for one turn, so they stay in the pending acks and are queued a part at a time. The subscription
-//! dispatches nothing meanwhile. So redeliveries keep their order, and a newcomer that gets the consumer's key holds
-//! nothing that could be mistaken for them.
+//! There may be too many entries for one event loop iteration, so they stay in the pending acks and
+//! are requeued in steps. The subscription dispatches nothing meanwhile. This keeps redeliveries in
+//! order, and ensures that a new consumer that reuses the old consumer's handle has no pending
+//! entries that could be mistaken for the old ones.
 //!
-//! The keys that a join or a leave moves between Key_Shared consumers are handed over in the same steps.
+//! Keys that move between Key_Shared consumers after a join or a leave are handed over in the same
+//! steps.
 
 use vela_log::Position;
 
@@ -17,7 +19,8 @@ use crate::context::Context;
 use crate::keys::{ConsumerKey, TopicKey};
 use crate::time::Now;
 
-/// Begins a recall. One of a few entries ends at once.
+/// Starts requeuing all pending entries of a consumer. Completes immediately if there are only a
+/// few.
 pub(super) fn begin(sub: &mut Subscription, consumer: ConsumerKey, why: Recall) {
     sub.pending_acks.recall(consumer, why);
     step(sub);
@@ -31,8 +34,8 @@ pub(crate) fn is_under_way(sub: &Subscription) -> bool {
         || sub.dispatcher.keys().is_some_and(|keys| !keys.is_settled())
 }
 
-/// Continues the recalls within the shard's share of this turn. True if they have ended; otherwise the topic is polled
-/// in a later turn.
+/// Continues requeuing pending entries within the shard's budget for this event loop iteration.
+/// Returns `true` when done; otherwise the topic is polled again in a later iteration.
 #[cold]
 pub(crate) fn finish(
     sub: &mut Subscription,

@@ -11,22 +11,26 @@ use crate::keys::ConsumerKey;
 use crate::lapses::Lapse;
 use crate::time::Now;
 
-/// Entries that are counted at a time. Dispatch waits for the rest, as for a [recall](super::recall).
+/// Number of redelivery counts updated per step. Dispatch waits for the remaining steps, as it does
+/// for a [recall](super::recall).
 const STEP_ENTRIES: usize = 128;
-/// Counts that a cursor takes although it gets no more memory. Further entries have none until some of these are
-/// acknowledged, as dead letters are.
+/// Number of redelivery counts that a cursor may store even when it gets no more memory. Further
+/// entries are not counted until some counted entries are acknowledged, for example as dead
+/// letters.
 const ASSURED_COUNTS: usize = 1024;
 
-/// Why the count of an entry rises.
+/// The reason why an entry's redelivery count increases.
 #[derive(Copy, Clone)]
 pub(super) enum Failure {
-    /// This consumer has rejected or lost the entry, or its excerpt.
+    /// This consumer negatively acknowledged the entry or its part of the batch, or lost its
+    /// connection while holding it.
     Of(ConsumerKey),
     /// A transaction has aborted. The entry had been redelivered this many times.
     Aborted(u32),
 }
 
-/// Entries that were given back, and whose counts have yet to rise. All were pending, which bounds them.
+/// Requeued entries whose redelivery counts have not been incremented yet. Bounded, because all of
+/// them were pending acks.
 #[derive(Default)]
 pub(crate) struct Uncounted(VecDeque<(Position, Failure)>);
 
@@ -52,7 +56,7 @@ impl Uncounted {
     }
 }
 
-/// Raises the counts of the next [`Uncounted`] entries.
+/// Increments the redelivery counts of the next batch of [`Uncounted`] entries.
 #[cold]
 pub(crate) fn count(sub: &mut Subscription, cx: &mut Context, log: &mut Log<'_>, now: Now) {
     let (failures, state) = (sub.uncounted.take_step(), &mut *log.state);
@@ -65,7 +69,8 @@ pub(crate) fn count(sub: &mut Subscription, cx: &mut Context, log: &mut Log<'_>,
         return;
     };
     let may_grow = sub.memory.may_cursor_grow(&cx.account);
-    // The last room of a disk is for acknowledgments, and rejections have no end.
+    // The last free disk space is reserved for acknowledgments, and negative acks could keep
+    // writing records without limit.
     let lacks_disk = sub.cursor.is_some() && log.commits.is_short_of_room();
     let mut counts = Vec::new();
     for (at, failure) in failures {

@@ -1,8 +1,10 @@
-//! Acknowledgments in transactions. A reserved message leaves its consumer's pending acks, as an acknowledged one does, and
-//! dispatch passes over it. A commit acknowledges it, and an abort has it delivered again.
+//! Transactional acknowledgments. A message acknowledged in an open transaction is *reserved*: it
+//! leaves its consumer's pending acks, and dispatch skips it. A commit acknowledges the message,
+//! and an abort redelivers it.
 //!
-//! An abort, a redelivery or a move can put two copies of a message into a client's queue. Only the conflict of the second
-//! acknowledgment keeps both from being committed, so it is one within a transaction too (apache/pulsar#25107).
+//! An abort, a redelivery or a shard move can put two copies of a message into a client's receiver
+//! queue. Only a conflict on the second acknowledgment keeps both from being committed, so a
+//! repeated ack conflicts even within one transaction (apache/pulsar#25107).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +21,8 @@ use crate::keys::{Key, SubscriptionKey};
 use crate::message::{AckedId, Refusal, SubType, TransactionalAck};
 use crate::time::Now;
 
-/// Reservations of a topic; one of a batch counts for each 64 messages. Ending a transaction takes one turn.
+/// Maximum number of transactional ack reservations per topic; a batch counts once per 64 messages.
+/// Bounded because a transaction is ended within one event loop iteration.
 const RESERVED_MAX: usize = 100_000;
 
 const ACKNOWLEDGED: Refusal = (
@@ -48,7 +51,7 @@ const TOO_MANY: Refusal = (
     "open transactions have acknowledged too many entries of this topic: end them sooner",
 );
 
-/// What one transaction has acknowledged on one subscription.
+/// The acknowledgments that one transaction has made on one subscription.
 #[derive(Default)]
 pub(crate) struct Held {
     entries: Vec<(Position, Reservation)>,
@@ -86,14 +89,16 @@ pub(crate) fn held_by(part: &Participant, txn: TxnId) -> BTreeMap<CursorId, Held
     all
 }
 
-/// Word `index` of the messages that an ack set takes of a batch. An empty set takes them all.
+/// Returns word `index` of the bit set of messages that `ack_set` acknowledges in a batch of `size`
+/// messages. An empty set acknowledges all.
 fn taken(ack_set: &[i64], size: u32, index: usize) -> i64 {
     let bits = size.saturating_sub(64 * index as u32).min(64);
     let batch = u64::MAX.checked_shr(64 - bits).unwrap_or(0).cast_signed();
     batch & !ack_set.get(index).copied().unwrap_or(0)
 }
 
-/// Whether two ack sets take the same message. Without the size, a batch ends with the highest bit that they leave.
+/// Returns whether two ack sets acknowledge a common message. If `size` is 0 (unknown), the batch
+/// is assumed to end at their highest set bit.
 fn overlap(a: &[i64], b: &[i64], size: u32) -> bool {
     let len = |set: &[i64]| {
         let last = set.iter().enumerate().rfind(|(_, word)| **word != 0);
@@ -105,18 +110,18 @@ fn overlap(a: &[i64], b: &[i64], size: u32) -> bool {
     (0..size.div_ceil(64) as usize).any(|index| taken(a, size, index) & taken(b, size, index) != 0)
 }
 
-/// Whether an ack set takes one of the messages that are `open`.
+/// Returns whether `ack_set` acknowledges any of the unacknowledged messages in `open`.
 fn takes_any(ack_set: &[i64], open: &[i64]) -> bool {
     let left = ack_set.iter().chain(std::iter::repeat(&0));
     open.iter().zip(left).any(|(open, left)| open & !left != 0)
 }
 
-/// The messages that both sets leave.
+/// Returns the messages that both ack sets leave unacknowledged.
 fn left_by_both(a: &[i64], b: &[i64]) -> Vec<i64> {
     a.iter().zip(b).map(|(a, b)| a & b).collect()
 }
 
-/// Reserves the ids of an ACK: all of them, or none.
+/// Reserves the messages of a transactional ACK atomically: either all ids or none.
 pub(crate) fn reserve(
     sub: &mut Subscription,
     key: SubscriptionKey,
@@ -129,7 +134,8 @@ pub(crate) fn reserve(
             .get_or_insert(FIRST_TRANSIENT + key.slot() as CursorId),
         ack.txn,
     );
-    // A compaction may take any of its messages into the view, which knows no reservations.
+    // Compaction may move any of these messages into the compacted view, which does not support
+    // reservations.
     if sub.reads_compacted() {
         return Err(COMPACTED);
     }
@@ -137,7 +143,8 @@ pub(crate) fn reserve(
         return Err(RESETTING);
     }
     if ack.cumulative {
-        // As outside a transaction, it has no effect with other than one id, or on a Shared subscription.
+        // As outside a transaction, a cumulative ACK is ignored unless it has exactly one id, and
+        // on Shared and Key_Shared subscriptions.
         return match ack.ids.as_slice() {
             [(id, _)] if !sub.dispatcher.tracks_pending() => {
                 reserve_through(sub, log, (txn, cursor), id)
@@ -204,7 +211,7 @@ fn check_room(
     Ok(())
 }
 
-/// Only a durable subscription has its reservations in the log.
+/// Applies a change to the reservations, and logs it if the subscription is durable.
 fn record(sub: &Subscription, log: &mut Log<'_>, change: &Change) {
     match sub.cursor {
         Some(_) => log.commits.change_transactions(log.state, change),
@@ -212,14 +219,14 @@ fn record(sub: &Subscription, log: &mut Log<'_>, change: &Change) {
     }
 }
 
-/// The reservations of a subscription end with it.
+/// Drops the reservations of a subscription that is deleted.
 pub(crate) fn forget(sub: &Subscription, state: &mut TopicState) {
     if let Some((transactions, cursor)) = state.transactions.as_mut().zip(sub.reserver) {
         transactions.participant.forget_cursor(cursor);
     }
 }
 
-/// Both reservations of one transaction as one.
+/// Merges two reservations of the same entry by the same transaction.
 fn merge(before: &Reservation, new: Reservation) -> Reservation {
     Reservation {
         ack_set: left_by_both(&before.ack_set, &new.ack_set),
@@ -232,8 +239,8 @@ fn is_gone(sub: &Subscription, log: &Log<'_>, at: Position) -> bool {
     at > log.confirmed || !log.state.ledgers.contains(at) || sub.acks(log.state).is_acked(at)
 }
 
-/// The transaction's reservation of an entry with this id added, unless that conflicts. `earlier` is what other ids of the
-/// same ACK have made of it.
+/// Returns the transaction's reservation for the entry with `id` added, or an error on a conflict.
+/// `earlier` is the reservation built from preceding ids of the same ACK.
 fn check(
     sub: &Subscription,
     log: &mut Log<'_>,
@@ -248,8 +255,9 @@ fn check(
     }
     let known = sub.batch_size(log, id).map_err(|()| WIDE_SET)?;
     let batch_size = known.unwrap_or(claimed_size).min(64 * MAX_WORDS as u32);
-    // An id with a size names exactly its messages. The Go client states none: its sets repeat its earlier ones, and its
-    // whole entry stands for what is left. Such an id only has to add a message.
+    // An id with a batch size names exactly the messages it acknowledges. The Go client sends no
+    // size: its ack sets include its earlier acks, and a whole-entry ack means the remaining
+    // messages. Such an id only has to acknowledge one new message.
     let repeats = |open: &[i64]| match claimed_size {
         0 => !takes_any(set, open),
         _ => overlap(set, open, batch_size),
@@ -260,7 +268,7 @@ fn check(
     }
     let mut ack_set = set.clone();
     if batch_size > 0 {
-        // So that the bits that are left count messages.
+        // Clear the bits beyond the batch size, so that each remaining bit is a message.
         ack_set
             .iter_mut()
             .enumerate()
@@ -296,8 +304,8 @@ fn check(
     }
 }
 
-/// One transaction at a time acknowledges a subscription cumulatively, and only forwards. That hides nothing from
-/// dispatch.
+/// Reserves a cumulative acknowledgment. Only one transaction at a time may hold one on a
+/// subscription, and it can only move forward. Dispatch does not skip the covered entries.
 fn reserve_through(
     sub: &Subscription,
     log: &mut Log<'_>,
@@ -376,7 +384,8 @@ pub(crate) fn commit(
     sub.unblock(cx, None);
 }
 
-/// Has the entries dispatched again of which a committed transaction has taken only an excerpt.
+/// Redispatches the entries of which a committed transaction acknowledged only the part that
+/// matched a selector.
 pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &Held) {
     if sub.selection.is_none() || sub.sub_type() != SubType::Shared {
         return;
@@ -390,14 +399,16 @@ pub(crate) fn pass_on(sub: &mut Subscription, state: &TopicState, held: &Held) {
     }
 }
 
-/// Has the messages of an aborted transaction delivered again. `state` no longer has its reservations.
+/// Redelivers the messages of an aborted transaction. Its reservations must already be removed from
+/// `state`.
 pub(crate) fn give_back(sub: &mut Subscription, cx: &Context, state: &TopicState, held: &Held) {
     let is_due = |at: &Position| {
         *at <= sub.read && !sub.acks(state).is_acked(*at) && state.ledgers.contains(*at)
     };
     let due: Vec<_> = held.entries.iter().filter(|(at, _)| is_due(at)).collect();
     if !sub.dispatcher.tracks_pending() {
-        // These types keep the order, so all that follows comes again too.
+        // Exclusive and Failover subscriptions preserve order, so all later entries are redelivered
+        // too.
         if !due.is_empty() {
             sub.rewind(sub.mark_delete(state));
         }
@@ -447,7 +458,7 @@ mod tests {
     fn ack_sets_overlap_only_within_their_batch() {
         assert!(!overlap(&[0b110], &[0b101], 3) && !overlap(&[0b110], &[0b101], 0));
         assert!(overlap(&[0b110], &[0b100], 3) && overlap(&[0b110], &[], 3));
-        // Java leaves out a last word that has no bit left.
+        // The Java client omits a trailing word that is all zeros.
         assert!(!overlap(&[-1], &[-2, 1], 65) && overlap(&[-1], &[-2], 65));
         assert!(!overlap(&[-1], &[-2], 64));
     }

@@ -1,4 +1,5 @@
-//! The subscriptions of a topic, and the sets of roles by which a loop selects them.
+//! The subscriptions of a topic, and predicates on cursor roles that select which subscriptions to
+//! iterate over.
 
 use std::ops::{Index, IndexMut};
 
@@ -7,7 +8,8 @@ use vela_log::CursorRole::{self, Compaction, Durable, Reader, Replicator};
 use super::Subscription;
 use crate::keys::{SubscriptionKey, Table};
 
-/// Each set names every role, so a new one does not compile until each set has decided on it.
+/// Defines predicates on cursor roles. Each predicate lists every role, so a new role does not
+/// compile until every predicate handles it.
 macro_rules! sets {
     ($($(#[$doc:meta])* $name:ident: [$inside:pat] $(not [$outside:pat])?;)*) => {$(
         $(#[$doc])*
@@ -22,21 +24,24 @@ macro_rules! sets {
 }
 
 sets! {
-    /// For what concerns a cursor whatever it is for.
+    /// Matches every cursor, regardless of its role.
     any: [Durable | Reader | Compaction | Replicator];
-    /// Clients can consume from these, and lists, statistics and limits count them.
+    /// Matches subscriptions that clients can consume from, and that appear in listings, statistics
+    /// and limits.
     visible: [Durable | Reader | Compaction] not [Replicator];
-    /// A request for all subscriptions moves these, and they keep their place in a view.
+    /// Matches application subscriptions: admin requests for all subscriptions move them, and they
+    /// keep their position in the compacted view.
     of_applications: [Durable | Reader] not [Compaction | Replicator];
-    /// These expire without consumers, and their positions can be replicated.
+    /// Matches durable application subscriptions, which expire without consumers and whose
+    /// positions can be replicated.
     durable: [Durable] not [Reader | Compaction | Replicator];
-    /// The log of a persistent topic has these, so they survive an unload.
+    /// Matches subscriptions that are stored in a persistent topic's log and so survive an unload.
     stored: [Durable | Compaction | Replicator] not [Reader];
-    /// TTL and backlog quotas apply to these.
+    /// Matches subscriptions to which message TTL and backlog quotas apply.
     with_backlog: [Durable | Replicator] not [Reader | Compaction];
-    /// These keep entries only within the limits of their topic.
+    /// Matches readers, which retain entries only within their topic's limits.
     readers: [Reader] not [Durable | Compaction | Replicator];
-    /// The pump reads these.
+    /// Matches geo-replication cursors.
     replicators: [Replicator] not [Durable | Reader | Compaction];
 }
 
@@ -63,7 +68,7 @@ impl SubscriptionTable {
         self.0.find_mut(key)
     }
 
-    /// The subscriptions of all roles.
+    /// Returns the number of subscriptions of all roles.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
@@ -104,7 +109,7 @@ impl SubscriptionTable {
         self.0.values_mut().filter(move |sub| roles(sub.role))
     }
 
-    /// A copy of the keys, for a loop that changes the topic.
+    /// Returns a copy of the matching subscriptions' handles, for loops that modify the topic.
     pub(crate) fn keys(&self, roles: impl Fn(CursorRole) -> bool) -> Vec<SubscriptionKey> {
         self.iter(roles).map(|(key, _)| key).collect()
     }

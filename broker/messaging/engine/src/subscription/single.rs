@@ -15,11 +15,12 @@ use crate::message::{OpenConsumer, SubType};
 use crate::murmur::murmur3;
 use crate::settings::Settings;
 
-/// Points of a consumer on the ring.
+/// Number of points per consumer on the consistent hash ring.
 const POINTS: u32 = 100;
-/// Hashes are below this.
+/// Size of the hash ring; all hashes are below this value.
 const RING: u32 = 1 << 31;
-/// Entries that are dispatched on one check of the balance at most: Pulsar's default of dispatcherMaxReadBatchSize.
+/// Maximum number of entries dispatched per check of the consumer's permits; Pulsar's default for
+/// `dispatcherMaxReadBatchSize`.
 const MAX_RUN: u32 = 100;
 
 #[derive(Debug)]
@@ -28,19 +29,22 @@ struct Candidate {
     name: String,
     arrival: u64,
     index: ConsumerKey,
-    /// On the ring, from the topic's hash to the consumer's next point.
+    /// The distance on the hash ring from the topic's hash to the consumer's next point.
     distance: u32,
 }
 
-/// The active consumer, and from when on it is served.
+/// The dispatcher state of an Exclusive or Failover subscription: the active consumer, and when
+/// delivery to it starts.
 #[derive(Default, Debug)]
 pub(crate) struct Single {
     /// All consumers, in the order of priority, name, arrival.
     candidates: Vec<Candidate>,
     active: Option<ConsumerKey>,
-    /// The active consumer has changed: it is served from this time on, monotonic milliseconds.
+    /// After a change of the active consumer: the time at which delivery to it starts, in monotonic
+    /// milliseconds.
     takeover_at: Option<u64>,
-    /// Entries that may still be dispatched on the last check of the balance.
+    /// The number of entries that may still be dispatched before the consumer's permits are checked
+    /// again.
     run_left: u32,
     /// The key hashes that an Exclusive consumer wants; `None` = all.
     wanted: Option<Fixed>,
@@ -62,7 +66,7 @@ pub(crate) enum Elected {
 }
 
 impl Single {
-    /// The consumer that is served.
+    /// Returns the active consumer.
     pub(crate) fn active(&self) -> Option<ConsumerKey> {
         self.active
     }
@@ -85,7 +89,8 @@ impl Single {
         ranges(open).map_or(Ok(()), |ranges| Fixed::default().check(ranges))
     }
 
-    /// Records the hash ranges of an Exclusive consumer that was [checked](Single::check). Without any it wants all.
+    /// Records the hash ranges of an Exclusive consumer that was [checked](Single::check). A
+    /// consumer without ranges receives all keys.
     pub(crate) fn want(&mut self, index: ConsumerKey, open: &OpenConsumer) {
         self.wanted = ranges(open).map(|ranges| {
             let mut wanted = Fixed::default();
@@ -148,7 +153,7 @@ impl Single {
             Ok(partition) if !settings.active_consumer_failover_consistent_hashing => {
                 candidates.get(partition as usize % level.max(1))
             }
-            // Of equal points the later consumer's counts.
+            // If two consumers have the same point on the ring, the later one in the list wins.
             _ => candidates.iter().rev().min_by_key(|c| c.distance),
         };
         let elected = elected.map(|c| c.index);
@@ -175,11 +180,12 @@ impl Single {
         Some((active, &consumers[active]))
     }
 
-    /// The consumer for the next entry.
+    /// Returns the consumer for the next entry.
     ///
-    /// With `preciseDispatcherFlowControl` the balance is checked before every entry, and falls below zero by part of
-    /// one entry at most. Without it, Pulsar's default, permits are converted to entries by the consumer's average, and
-    /// those are dispatched as a run.
+    /// With `preciseDispatcherFlowControl`, permits are checked before every entry and fall below
+    /// zero by at most part of one entry. Without it (Pulsar's default), permits are converted to a
+    /// number of entries using the consumer's average batch size, and those entries are dispatched
+    /// without further checks.
     pub(crate) fn choose(
         &mut self,
         consumers: &Consumers,
@@ -204,7 +210,8 @@ impl Single {
         Some(index)
     }
 
-    /// Ends the run, so that the next entry checks the balance again.
+    /// Ends the dispatch pass, so that the consumer's permits are checked again before the next
+    /// entry.
     pub(crate) fn end_pass(&mut self) {
         self.run_left = 0;
     }

@@ -1,4 +1,5 @@
-//! A subscription's part in dispatch rates: a dispatch pass is given a budget, and reports what it has used.
+//! Applies dispatch rate limits to a subscription: a dispatch pass gets a budget and reports how
+//! much it has used.
 
 use super::Subscription;
 use crate::admin::ThrottleStats;
@@ -19,21 +20,23 @@ pub(crate) enum LimiterKey {
 pub(crate) struct Throttle {
     /// The limiters that apply, the narrowest first.
     pub(crate) limiters: Vec<LimiterKey>,
-    /// Rises when the subscription is served. In a limiter's queue the lowest ticket goes first.
+    /// The subscription's place in a limiter's wait queue. It increases whenever the subscription
+    /// is served, and the lowest value goes first.
     pub(crate) ticket: u64,
-    /// The limiter in whose queue it stands.
+    /// The limiter in whose queue the subscription is waiting.
     pub(crate) queued: Option<LimiterKey>,
-    /// `None` if this pass is neither limited nor charged.
+    /// The budget of the current pass, or `None` if the pass is neither limited nor charged.
     pub(crate) budget: Option<Budget>,
     pub(crate) stats: ThrottleStats,
 }
 
-/// What one dispatch pass may deliver. Its last entry may overdraw it, and the limiters keep that as debt.
+/// The messages and bytes that one dispatch pass may deliver. The last entry may exceed the budget,
+/// and the limiters carry the excess as debt.
 #[derive(Default, Debug)]
 pub(crate) struct Budget {
     pub(crate) allowed: Rate,
     pub(crate) used: Rate,
-    /// A batch counts as one message.
+    /// Whether a batch counts as one message.
     pub(crate) by_entries: bool,
     /// The pass has ended because of the budget.
     pub(crate) exhausted: bool,
@@ -45,7 +48,8 @@ impl Subscription {
         self.throttle.as_mut()?.budget.as_mut()
     }
 
-    /// There is another entry to deliver: do the rates allow it?
+    /// Returns whether the dispatch rates allow another entry. Call this only when there is an
+    /// entry to deliver.
     #[inline]
     pub(super) fn within_budget(&mut self) -> bool {
         self.budget().is_none_or(|budget| {
@@ -55,7 +59,7 @@ impl Subscription {
         })
     }
 
-    /// An entry is delivered.
+    /// Charges a delivered entry to the budget.
     #[inline]
     pub(super) fn spend(&mut self, messages: u64, bytes: u64) {
         if let Some(budget) = self.budget() {
@@ -64,7 +68,7 @@ impl Subscription {
         }
     }
 
-    /// Does it wait for a dispatch rate?
+    /// Returns whether the subscription is waiting for a dispatch rate limiter.
     pub(crate) fn is_throttled(&self) -> bool {
         self.throttle
             .as_ref()

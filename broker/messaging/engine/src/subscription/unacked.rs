@@ -22,8 +22,8 @@ pub(crate) struct CoreUnacked {
 }
 
 impl CoreUnacked {
-    /// Counts a subscription's unacknowledged messages anew, and decides whether it may read. True if other
-    /// subscriptions that were stopped may continue.
+    /// Updates the core's total with a subscription's unacknowledged messages, and decides whether
+    /// the subscription may read. Returns `true` if other stopped subscriptions may continue.
     #[inline(always)]
     pub(crate) fn settle(
         &mut self,
@@ -60,7 +60,7 @@ impl CoreUnacked {
         was_over && !self.over && !self.blocked.is_empty()
     }
 
-    /// This core's part of the limit; 0: there is none.
+    /// Returns this core's share of the broker's unacked-message limit, or 0 if there is no limit.
     pub(crate) fn limit(cx: &Context) -> u64 {
         match u64::from(cx.settings.max_unacked_messages_per_broker) {
             0 => 0,
@@ -74,7 +74,7 @@ impl CoreUnacked {
         self.blocked.remove(&key);
     }
 
-    /// The topics of the subscriptions that it has stopped.
+    /// Returns the topics of the subscriptions that the limit has stopped.
     pub(crate) fn stopped(&self) -> Vec<TopicKey> {
         self.blocked.iter().map(|(topic, _)| *topic).collect()
     }

@@ -1,21 +1,23 @@
-//! How many entries of a backlog wait for their time, and how many for a consumer.
+//! Counts how many backlog entries wait for their delivery time, and how many wait for a consumer.
 //!
-//! An unacknowledged entry up to the read position is held by a consumer, reserved by a transaction, queued, or delayed.
-//! The delayed ones are found by subtraction. Most of them are not in memory, so no count could follow the
-//! acknowledgments, expiries and trims that remove them.
+//! An unacknowledged entry up to the read position is pending at a consumer, reserved by a
+//! transaction, queued, or delayed. The number of delayed entries is found by subtraction: most of
+//! them are not in memory, so a counter could not track the acknowledgments, expirations and trims
+//! that remove them.
 
 use vela_log::{Position, TopicState};
 
 use super::Subscription;
 
-/// The entries that a subscription has read and no consumer holds.
+/// Counts of the entries that a subscription has read but that are not pending at any consumer.
 #[derive(Copy, Clone, Default, Debug)]
 pub(crate) struct Waiting {
     /// Entries that wait for their delivery time.
     pub(crate) delayed: u64,
-    /// Entries that wait for a consumer: redeliveries, due ones, and those that the dispatcher has put aside.
+    /// Entries that wait for a consumer: redeliveries, due delayed entries, and entries parked by
+    /// the dispatcher.
     pub(crate) queued: u64,
-    /// Those of them that wait because no connected consumer selects them.
+    /// The queued entries that wait because they match no connected consumer's selector.
     pub(crate) unselected: u64,
 }
 
@@ -48,7 +50,7 @@ impl Waiting {
     }
 }
 
-/// The batches from `first` on of which one part is held and another is queued.
+/// Counts the batches at or after `first` that are partly pending at a consumer and partly queued.
 fn held_and_queued(sub: &Subscription, first: Position) -> usize {
     sub.selection.as_ref().map_or(0, |selection| {
         let queued = selection
@@ -60,7 +62,8 @@ fn held_and_queued(sub: &Subscription, first: Position) -> usize {
     })
 }
 
-/// The unacknowledged entries up to the read position that only transactions have.
+/// Counts the unacknowledged entries up to the read position that are fully reserved by
+/// transactions and not in flight.
 fn reserved(sub: &Subscription, state: &TopicState) -> usize {
     let Some((transactions, cursor)) = state.transactions.as_ref().zip(sub.reserver) else {
         return 0;

@@ -1,8 +1,10 @@
-//! The producers and consumers of a shard, and those whose opening is not decided yet.
+//! The producers and consumers of a shard, including those whose open request (PRODUCER or
+//! SUBSCRIBE) is still pending.
 //!
-//! An opening may wait for its topic to be read, for the schema registry, for a seek, for the metadata of its
-//! topic, or for a liveness probe of the connection that holds its name or its exclusive subscription. Meanwhile the
-//! client's commands wait here in order, and a close cancels it.
+//! An open request may wait for its topic to load, for the schema registry, for a seek, for its
+//! topic's metadata, or for a liveness probe of the connection that holds its producer name or
+//! exclusive subscription. Meanwhile the client's commands are queued here in order, and a close
+//! command cancels the request.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,25 +28,28 @@ use crate::schema::request::{Requester, SchemaQuery, SchemaRequest};
 use crate::time::Now;
 use crate::timers::{Timer, Timers};
 
-/// Commands, and ids in them, that may wait for an opening. A client that sends more loses its connection.
+/// Maximum number of commands, plus the message ids in them, queued behind a pending open request.
+/// A client that sends more is disconnected.
 const MAX_WAITING: usize = 4096;
-/// Openings that may wait for a probe. Further ones are refused as if the holder were alive.
+/// Maximum number of open requests that wait for a liveness probe. Further requests are rejected as
+/// if the conflicting connection were alive.
 const MAX_PROBES: usize = 4096;
-/// How long an opening waits for the metadata of its topic, and the grain of its deadline, milliseconds.
+/// How long an open request waits for its topic's metadata, and the granularity of that deadline,
+/// in milliseconds.
 const METADATA_WAIT_MS: u64 = 2000;
 const METADATA_GRAIN_MS: u64 = 250;
 
-/// Why an opening is refused.
+/// The error code and message with which a PRODUCER or SUBSCRIBE is rejected.
 pub(crate) type OpenError = (ServerError, String);
 
-/// A client of a topic.
+/// A producer or consumer of a topic.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) topic: TopicKey,
     pub(crate) role: Role,
 }
 
-/// What a client is to its topic.
+/// Whether a client is a producer or a consumer of its topic, with its handles.
 #[derive(Copy, Clone, Debug)]
 pub(crate) enum Role {
     Producer(ProducerKey),
@@ -53,7 +58,7 @@ pub(crate) enum Role {
     Consumer(SubscriptionKey, ConsumerKey),
 }
 
-/// A PRODUCER or a SUBSCRIBE.
+/// A request to open a producer (PRODUCER) or a consumer (SUBSCRIBE).
 pub(crate) enum Opening {
     Producer(Box<OpenProducer>),
     Consumer(Box<OpenConsumer>),
@@ -67,7 +72,7 @@ impl Opening {
         }
     }
 
-    /// The subscription that it creates if that is missing.
+    /// Returns the subscription that the request creates if it does not exist.
     pub(crate) fn subscription(&self) -> Option<&str> {
         match self {
             Opening::Producer(open) => open.initial_subscription.as_deref(),
@@ -91,45 +96,51 @@ impl Opening {
     }
 }
 
-/// The answer that an opening waits for.
+/// The event that a suspended open request is waiting for.
 pub(crate) enum Awaited {
-    /// Of the liveness probe with this id. If the holder is alive, the opening is refused with the error.
+    /// The result of the liveness probe with this id. If the probed connection is alive, the
+    /// request is rejected with the error.
     Probe(u64, OpenError),
-    /// Of the schema registry, about a schema of this topic. Its id finds it after an unload.
+    /// The schema registry's response about a schema of this topic. The topic id identifies the
+    /// topic even after an unload.
     Schema((TopicKey, TopicId)),
-    /// Of the read of its idle topic.
+    /// The load of the request's idle topic from storage.
     Topic,
-    /// Of the metadata store, as a change of its topic's keys. Without one the opening is refused with the error.
+    /// A change to the topic's keys in the metadata store. If none arrives in time, the request is
+    /// rejected with the error.
     Metadata(OpenError),
 }
 
-/// A client whose opening is not decided yet.
+/// A client whose open request is still pending.
 struct Suspended {
     client: ClientRef,
-    /// `None` while its subscription keeps the opening, during a seek.
+    /// The request and what it waits for, or `None` while the subscription holds the request during
+    /// a seek.
     opening: Option<(Opening, Awaited)>,
     commands: VecDeque<ToTopic>,
-    /// The commands, and the ids and ack set words in them.
+    /// The number of queued commands, plus the message ids and ack set words in them.
     weight: usize,
-    /// When it ceases to wait for metadata, monotonic milliseconds. Changes that do not help leave that as it is.
+    /// The deadline for waiting for metadata, in monotonic milliseconds. Metadata changes that do
+    /// not unblock the request do not extend it.
     deadline: Option<u64>,
 }
 
-/// See the module. The counts are kept up to date because metrics read them many times a second.
+/// The open and suspended clients of a shard. The counts are maintained incrementally, because
+/// metrics read them many times a second.
 #[derive(Default)]
 pub(crate) struct Clients {
     open: FxHashMap<ClientKey, Client>,
     suspended: BTreeMap<ClientKey, Suspended>,
     probes: BTreeMap<u64, ClientKey>,
-    /// The topics that clients have left in this turn.
+    /// The topics from which a client disconnected during this event loop iteration.
     pub(crate) left: BTreeSet<TopicKey>,
     pub(crate) producers: usize,
     pub(crate) consumers: usize,
-    /// Those of the consumers that read for replicators.
+    /// The number of consumers that read on behalf of geo-replication.
     pub(crate) pumps: usize,
-    /// Without replicators.
+    /// The number of subscriptions, excluding replicators.
     pub(crate) subscriptions: usize,
-    /// Producer names that the broker has generated.
+    /// The number of producer names that the broker has generated.
     pub(crate) names_generated: u64,
 }
 
@@ -160,7 +171,8 @@ impl Clients {
         self.suspended.contains_key(&client.key())
     }
 
-    /// Makes a client's commands wait. Those that wait already stay.
+    /// Suspends a client, so that its commands are queued. Commands that are already queued are
+    /// kept.
     pub(crate) fn suspend(&mut self, client: ClientRef, opening: Option<(Opening, Awaited)>) {
         let suspended = self
             .suspended
@@ -186,7 +198,8 @@ impl Clients {
         suspended.commands
     }
 
-    /// Suspends an opening until it is known whether `holder`, who is in its way, is alive.
+    /// Suspends an open request until a probe shows whether `holder`, the conflicting connection,
+    /// is alive.
     pub(super) fn await_probe(
         &mut self,
         cx: &mut Context,
@@ -210,7 +223,7 @@ impl Clients {
         self.suspend(client, Some((opening, Awaited::Probe(probe, error))));
     }
 
-    /// Suspends an opening until the schema registry has answered.
+    /// Suspends an open request until the schema registry has responded.
     pub(super) fn await_schema(
         &mut self,
         cx: &mut Context,
@@ -229,7 +242,7 @@ impl Clients {
         self.suspend(client, Some((opening, Awaited::Schema(topic))));
     }
 
-    /// Suspends an opening until the metadata of its topic changes.
+    /// Suspends an open request until its topic's metadata changes.
     pub(crate) fn await_metadata(
         &mut self,
         timers: &mut Timers,
@@ -245,7 +258,8 @@ impl Clients {
         }
     }
 
-    /// The clients that wait for metadata, selected by their openings and deadlines.
+    /// Returns the clients that are waiting for metadata and whose open request and deadline
+    /// satisfy `is_wanted`.
     pub(crate) fn awaiting_metadata(
         &self,
         is_wanted: impl Fn(&Opening, u64) -> bool,
@@ -261,7 +275,7 @@ impl Clients {
             .collect()
     }
 
-    /// Refuses the openings whose metadata has not come in time.
+    /// Rejects the open requests whose metadata has not arrived in time.
     pub(crate) fn refuse_overdue(&mut self, cx: &mut Context, now: Now) {
         for client in self.awaiting_metadata(|_, deadline| deadline <= now.ms) {
             if let Some((opening, Awaited::Metadata(error))) = self.take_opening(client) {
@@ -270,17 +284,19 @@ impl Clients {
         }
     }
 
-    /// The client whose probe has ended, unless it was closed meanwhile.
+    /// Returns the client that was waiting for a finished liveness probe, unless the client was
+    /// closed meanwhile.
     pub(crate) fn probed(&mut self, probe: u64) -> Option<ClientRef> {
         Some(self.suspended.get(&self.probes.remove(&probe)?)?.client)
     }
 
-    /// The opening whose answer has arrived, unless its client was closed meanwhile. Its commands still wait.
+    /// Takes a client's suspended open request, unless the client was closed meanwhile. The
+    /// client's commands stay queued.
     pub(crate) fn take_opening(&mut self, client: ClientRef) -> Option<(Opening, Awaited)> {
         self.suspended.get_mut(&client.key())?.opening.take()
     }
 
-    /// Refuses an opening.
+    /// Rejects a PRODUCER or SUBSCRIBE request.
     pub(crate) fn refuse(
         &mut self,
         cx: &mut Context,
@@ -291,7 +307,8 @@ impl Clients {
         self.refuse_with(cx, client, opening.refused(error));
     }
 
-    /// Sends the refusal of an opening. The commands that waited for it find no client, as the protocol has it.
+    /// Sends the rejection of an open request. Commands queued behind the request are answered as
+    /// for an unknown client, as the protocol requires.
     pub(super) fn refuse_with(
         &mut self,
         cx: &mut Context,
@@ -305,7 +322,8 @@ impl Clients {
         cx.notify_client(client, refused);
     }
 
-    /// Refuses all openings that wait for their topic, a probe, metadata or the schema registry.
+    /// Rejects all open requests that are waiting for a topic load, a liveness probe, metadata or
+    /// the schema registry.
     pub(crate) fn refuse_suspended(
         &mut self,
         cx: &mut Context,
@@ -321,7 +339,8 @@ impl Clients {
         }
     }
 
-    /// Takes a command of a client that is not open: it waits for the opening, cancels it, or is answered at once.
+    /// Handles a command from a client that is not open. The command is queued behind the pending
+    /// open request, cancels that request, or is answered immediately.
     pub(crate) fn queue(&mut self, cx: &mut Context, command: ToTopic) {
         let client = command.client();
         let Some(suspended) = self.suspended.get_mut(&client.key()) else {
@@ -356,7 +375,8 @@ impl Clients {
     }
 }
 
-/// Answers SENDs that are not stored, and releases a session that waits for them to be charged.
+/// Responds to SENDs that will not be stored, and resumes a session that is paused until they are
+/// charged to the publish rates.
 pub(crate) fn answer_sends(
     cx: &mut Context,
     run: &[Publish],
@@ -434,7 +454,8 @@ pub(crate) fn answer_unknown(cx: &mut Context, command: ToTopic) {
     cx.notify_client(client, event);
 }
 
-/// The refusal while a topic's shard moves to another core. Clients look the topic up again.
+/// Returns the error for open requests while the topic's shard moves to another core. Clients then
+/// look the topic up again.
 pub(crate) fn moving_error(topic: &TopicName) -> OpenError {
     let text = format!("Topic {topic} is moving: come again");
     (ServerError::ServiceNotReady, text)

@@ -1,4 +1,5 @@
-//! The commands of a topic's clients, and the responses that wait until the log has committed what they report.
+//! Handles the commands of a topic's clients, and delays responses until the log has committed the
+//! changes that they report.
 
 use vela_limiter::Reason;
 use vela_proto::ServerError;
@@ -48,7 +49,7 @@ impl Topic {
         }
     }
 
-    /// Handles the commands that a client sent while its opening was suspended.
+    /// Handles the commands that a client sent while its open request was suspended.
     pub(super) fn resume_commands(&mut self, cx: &mut TopicContext<'_>, client: ClientRef) {
         for command in cx.clients.resume(client) {
             match cx.clients.get(client) {
@@ -58,14 +59,15 @@ impl Topic {
         }
     }
 
-    /// Handles a command of one of its clients.
+    /// Handles a command from one of the topic's producers or consumers.
     #[inline]
     pub(crate) fn command(&mut self, cx: &mut TopicContext<'_>, role: Role, command: ToTopic) {
         match (role, command) {
             (Role::Producer(producer), ToTopic::Publish { client, run }) => {
                 self.publish(cx, producer, client, &run);
                 for _ in run.iter().filter(|publish| publish.awaits) {
-                    // After the holds of the rates that this publish has put into debt.
+                    // Release this pause only after the publish has added pauses for any rate
+                    // limits that it exceeded.
                     cx.engine.release(client.session, Reason::PublishCharge);
                 }
                 cx.engine.runs.publishes.recycle(run);
@@ -205,7 +207,8 @@ impl Topic {
         }
     }
 
-    /// The response to the last part of an ACK has the first refusal of any.
+    /// Handles one part of a large ACK. The response to the last part carries the first error of
+    /// any part.
     #[cold]
     fn ack_part(
         &mut self,
@@ -243,7 +246,7 @@ impl Topic {
         }
     }
 
-    /// The same for a request of the admin API.
+    /// Responds to an admin API request once everything appended so far is committed.
     pub(crate) fn answer_after_commit(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -253,7 +256,7 @@ impl Topic {
         self.respond_after_commit(cx, Response::Admin { responder, answer });
     }
 
-    /// The same for an event of a client.
+    /// Sends an event to a client once everything appended so far is committed.
     pub(super) fn notify_after_commit(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -264,7 +267,7 @@ impl Topic {
     }
 }
 
-/// Sends a response whose part of the log is committed. The topic may have been deleted meanwhile.
+/// Sends a response whose log records are now committed. The topic may have been deleted meanwhile.
 pub(crate) fn respond(topic: Option<&mut Topic>, cx: &mut TopicContext<'_>, response: Response) {
     match response {
         Response::Client { client, mut event } => {
@@ -324,7 +327,7 @@ pub(crate) fn respond(topic: Option<&mut Topic>, cx: &mut TopicContext<'_>, resp
     }
 }
 
-/// Sends an error in place of a response whose part of the log is lost.
+/// Sends an error in place of a response whose log records could not be committed.
 pub(crate) fn respond_failed(
     topic: Option<&mut Topic>,
     cx: &mut TopicContext<'_>,
@@ -364,7 +367,8 @@ pub(crate) fn respond_failed(
     }
 }
 
-/// Removes and refuses a client whose opening is lost. Any other event is sent as it is.
+/// Removes and rejects a client whose open request could not be committed. Any other event is sent
+/// unchanged.
 fn fail_opening(
     topic: Option<&mut Topic>,
     cx: &mut TopicContext<'_>,

@@ -21,7 +21,8 @@ pub(super) fn count(topic: &mut Topic, cx: &mut Context, reason: Discard, count:
     }
 }
 
-/// The entries that a subscription is owed. Readers and the compactor are owed none.
+/// Returns the number of backlog entries that the broker must still deliver to a subscription.
+/// Always 0 for readers and the compaction subscription.
 pub(super) fn owed(topic: &Topic, key: SubscriptionKey) -> u64 {
     let sub = topic
         .subs
@@ -30,7 +31,8 @@ pub(super) fn owed(topic: &Topic, key: SubscriptionKey) -> u64 {
     sub.map_or(0, |_| backlog(topic, key))
 }
 
-/// Makes a change, and counts the entries by which it shortens a subscription's backlog.
+/// Runs `change`, and counts the entries that it removes from a subscription's backlog as
+/// discarded.
 pub(super) fn from_backlog<T>(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -49,7 +51,7 @@ pub(super) fn from_backlog<T>(
     outcome
 }
 
-/// The counts of the reasons that have occurred.
+/// Returns the topic's non-zero discard counts, keyed by the name of the reason.
 pub(super) fn by_name(topic: &Topic) -> BTreeMap<String, u64> {
     let counts = topic.counters.discards.iter().flat_map(|it| it.iter());
     counts

@@ -1,4 +1,5 @@
-//! What a loaded topic is charged to its tenant: itself, its subscriptions, and the texts that clients gave them.
+//! The memory charged to a tenant for a loaded topic: the topic itself, its subscriptions, and
+//! client-supplied strings such as names and properties.
 
 use std::ops::Add;
 
@@ -12,10 +13,11 @@ use crate::cost;
 use crate::name::TopicName;
 use crate::subscription::{self, Subscription, roles};
 
-/// What the parts of a [`Size`] are charged as.
+/// The memory categories under which the parts of a [`Size`] are charged.
 const KINDS: [Kind; 3] = [Kind::Topics, Kind::Properties, Kind::ProducerNames];
 
-/// Bytes for each of [`KINDS`]. One copy of each text counts as stored.
+/// A memory size, in bytes for each of [`KINDS`]. One copy of each string is counted as stored
+/// state.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub(crate) struct Size([u64; 3]);
 
@@ -39,7 +41,8 @@ impl Size {
         Self([cost::SUBSCRIPTION + name, name + cost::pairs(properties), 0])
     }
 
-    /// A subscription that the topic has. Its initial properties stay when they are replaced.
+    /// Returns the size of an existing subscription. Its initial properties stay in memory even
+    /// after they are replaced.
     pub(super) fn of(topic: &Topic, sub: &Subscription) -> Self {
         let cursor = sub.cursor.and_then(|id| topic.state.cursors.get(&id));
         let Some(cursor) = cursor else {
@@ -67,7 +70,8 @@ impl Size {
         self.0.iter().sum()
     }
 
-    /// Decides whether the tenant of `topic` may have this much more. The largest part names the refusal.
+    /// Checks that the topic's tenant may use this much more memory. The error names the category
+    /// of the largest part.
     pub(crate) fn admit(self, account: &Account, topic: &TopicName) -> Result<(), OutOfMemory> {
         let largest = self.0.into_iter().zip(KINDS).max();
         let kind = largest.map_or(Kind::Topics, |(_, kind)| kind);
@@ -79,21 +83,21 @@ impl Size {
             name,
             state,
             subs,
-            // Their sessions are charged for these.
+            // These fields are charged to the producers' sessions.
             producers: _,
             producer_names: _,
             access: _,
-            // The cost of a subscription, or of the name of a producer, includes these.
+            // These fields are included in the cost of a subscription or of a producer name.
             sub_names: _,
             replicators: _,
             end_announced: _,
             inactive_producers: _,
-            // These have charges or bounds of their own.
+            // These fields have their own memory charges or bounds.
             reads: _,
             compaction: _,
             transactions: _,
             replicated_subscriptions: _,
-            // These have a fixed size.
+            // These fields have a fixed size.
             key: _,
             confirmed: _,
             dirty: _,
@@ -123,15 +127,15 @@ impl Size {
     fn stored(state: &TopicState) -> Self {
         let TopicState {
             sequences,
-            // Those that clients have set are counted below.
+            // The properties that clients have set are counted below.
             properties: _,
-            // These are counted with the topic and its subscriptions.
+            // These fields are counted with the topic and its subscriptions.
             name: _,
             cursors: _,
-            // These have charges or bounds of their own.
+            // These fields have their own memory charges or bounds.
             ledgers: _,
             transactions: _,
-            // These have a fixed size.
+            // These fields have a fixed size.
             id: _,
             created_ms: _,
             next_cursor: _,
@@ -145,7 +149,7 @@ impl Size {
     }
 }
 
-/// The charges of a topic. They begin when its policies are first applied.
+/// The memory charges of a topic. Charging starts when the topic's policies are first applied.
 #[derive(Default)]
 pub(super) struct Footprint {
     charges: [Charge; 3],
@@ -166,7 +170,8 @@ impl Footprint {
         footprint
     }
 
-    /// The topic has taken the memory that its first entry needs.
+    /// Releases the memory reserved for the topic's first entry, which is allocated now that a
+    /// ledger is open.
     pub(super) fn ledger_opened(&mut self) {
         self.first_entry = Promise::default();
     }

@@ -12,13 +12,13 @@ use crate::message::Refusal;
 use crate::subscription::roles;
 use crate::time::Now;
 
-/// The error of a SEND that a bug has kept out of the topic's index.
+/// The error for a SEND whose entry could not be added to the topic's index because of a bug.
 pub(super) const NOT_INDEXED: Refusal = (
     ServerError::PersistenceError,
     "the message cannot be stored; the broker's own log names the cause",
 );
 
-/// When a ledger is closed.
+/// Returns the ledger rollover policy from the settings.
 #[inline]
 pub(super) fn roll_policy(cx: &Context) -> RollPolicy {
     RollPolicy {
@@ -103,7 +103,8 @@ impl Topic {
         }
     }
 
-    /// Moves a confirmed position that lies before the oldest ledger to where a restart would find it.
+    /// If the last committed position is before the oldest ledger, moves it to the start of that
+    /// ledger, where a restart would put it.
     fn clamp_confirmed(&mut self) {
         if let Some(oldest) = self.state.ledgers.ledgers().next()
             && self.confirmed.ledger < oldest.id
@@ -119,7 +120,7 @@ impl Topic {
             .entries_between(Position::EARLIEST, self.confirmed)
     }
 
-    /// The entry with `rank` entries before it.
+    /// Returns the position of the entry with zero-based index `rank` among the topic's entries.
     pub(super) fn position_at(&self, mut rank: u64) -> Option<Position> {
         for ledger in self.state.ledgers.ledgers() {
             let entries = ledger.entries.abs_diff(ledger.trimmed.entries);

@@ -1,7 +1,9 @@
-//! Sending a topic's clients to another cluster (PIP-188). The topic stores nothing for it: its namespace decides.
+//! Redirects a topic's clients to another cluster (PIP-188). The topic stores no migration state;
+//! its namespace's policy decides.
 //!
-//! Producers are closed when their SENDs are answered, and learn the new address when they return. Consumers learn it
-//! where a terminated topic would [announce its end](super::produce::terminate).
+//! Producers are closed once their SENDs are answered, and get the new address when they reconnect.
+//! Consumers get it at the point where a terminated topic would [announce its
+//! end](super::produce::terminate).
 
 use std::sync::Arc;
 
@@ -16,7 +18,8 @@ use crate::message::ClientEvent;
 use crate::metadata::migration::{Migration, NewCluster};
 use crate::watch::is_system_topic;
 
-/// Each cluster has its own system topics, and a terminated topic continues nowhere.
+/// Returns the migration state that applies to the topic. System topics do not migrate because each
+/// cluster has its own, and terminated topics have nothing to continue.
 fn state<'a>(topic: &Topic, cx: &'a Context) -> Option<&'a Migration> {
     let namespace = cx.metadata.namespace(topic.name.namespace())?;
     let state = namespace.migration.as_ref();
@@ -33,7 +36,8 @@ pub(super) fn new_cluster<'a>(topic: &Topic, cx: &'a Context) -> Option<&'a Arc<
     }
 }
 
-/// Ends the topic for writing, or takes that back.
+/// Closes the topic for writing if its namespace has migrated, or reopens it if the migration was
+/// reverted.
 pub(super) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let has_ended = topic.terminated || new_cluster(topic, cx.engine).is_some();
     if std::mem::replace(&mut topic.has_ended, has_ended) == has_ended {
@@ -54,7 +58,8 @@ fn is_replicating(topic: &Topic) -> bool {
         && (replication::backlog(topic) > 0 || topic.state.ledgers.last() > Some(topic.readable()))
 }
 
-/// Whether producers can neither stay nor go yet.
+/// Returns whether producers are blocked: the topic has migrated, but they cannot be redirected
+/// until replication has caught up.
 pub(super) fn holds_producers(topic: &Topic, cx: &Context) -> bool {
     new_cluster(topic, cx).is_some() && is_replicating(topic)
 }
@@ -67,7 +72,7 @@ fn adds_subscription(topic: &Topic, opening: &Opening) -> bool {
     name.is_some_and(|name| !topic.sub_names.contains_key(name))
 }
 
-/// The answer to an opening that a migration does not let through.
+/// Returns the rejection or redirect for a PRODUCER or SUBSCRIBE that the migration does not allow.
 pub(super) fn turn_away(topic: &Topic, cx: &Context, opening: &Opening) -> Option<ClientEvent> {
     let later = |why: &str| {
         let text = format!("Topic {} {why}", topic.name);
@@ -86,7 +91,8 @@ pub(super) fn turn_away(topic: &Topic, cx: &Context, opening: &Opening) -> Optio
             to: Arc::clone(to),
         }),
         (Migration::Failed(_), _) => None,
-        // A subscription that is confirmed here and missing there would lose messages.
+        // A new subscription that was confirmed here but is missing on the new cluster would lose
+        // messages, so only existing ones are allowed.
         _ if !adds_subscription(topic, opening) => None,
         (Migration::Copying, _) => later("takes no new subscription while it migrates: come again"),
         (Migration::Moved(to), Opening::Consumer(open)) => Some(ClientEvent::ConsumerMigrated {

@@ -1,6 +1,7 @@
 //! One topic: its producers, its subscriptions and its entries in the log.
 //!
-//! A topic knows no other topic. What it needs of its shard and its core, it is handed as a [`TopicContext`].
+//! A topic has no access to other topics. The shard and core state that it needs is passed in as a
+//! [`TopicContext`].
 
 pub(crate) mod admin;
 pub(crate) mod clients;
@@ -59,15 +60,15 @@ use crate::subscription::{Log, Subscription};
 use crate::time::Now;
 use crate::timers::{Timer, Timers, TopicTimer};
 
-/// What a topic uses of its shard and its core while it handles an event.
+/// The shard and core state that a topic uses while it handles an event.
 pub(crate) struct TopicContext<'a> {
-    /// Settings, metadata, mail and effects.
+    /// The core's settings, metadata, outgoing messages to other cores, and I/O effects.
     pub(crate) engine: &'a mut Context,
     pub(crate) limits: &'a mut CoreLimits,
     pub(crate) commits: &'a mut CommitLog,
     pub(crate) clients: &'a mut Clients,
     pub(crate) timers: &'a mut Timers,
-    /// The topics of the shard to poll before the turn ends.
+    /// The shard's topics that must be polled before the current event loop iteration ends.
     pub(crate) dirty: &'a mut Vec<TopicKey>,
     pub(crate) now: Now,
 }
@@ -75,25 +76,26 @@ pub(crate) struct TopicContext<'a> {
 pub(crate) struct Topic {
     pub(crate) name: TopicName,
     pub(crate) key: TopicKey,
-    /// What the log says about it: ledgers, cursors, sequence ids, properties.
+    /// The topic's persisted state: ledgers, cursors, sequence ids and properties.
     pub(crate) state: Checkpointed,
     /// The last committed entry: consumers see the topic up to here at most. While there is none, it is `ledger:-1` of the
     /// oldest ledger, as a restart finds it, or [`Position::EARLIEST`] without ledgers.
     confirmed: Position,
-    /// It is in the shard's list of topics to poll.
+    /// Whether the topic is in the shard's list of topics to poll.
     dirty: bool,
-    /// Its metadata is being deleted: no client may join it, and nothing may change it.
+    /// Whether the topic's metadata is being deleted. No client may join and nothing may change the
+    /// topic meanwhile.
     pub(crate) deleting: bool,
-    /// It is being torn down, and writes nothing to the log any more.
+    /// Whether the topic is being torn down and no longer writes to the log.
     deleted: bool,
 
     producers: Table<ProducerKey, Producer>,
     producer_names: FxHashMap<String, ProducerKey>,
     access: Access,
     inactive_producers: InactiveProducers,
-    /// Its termination is committed.
+    /// Whether the topic's termination is committed.
     terminated: bool,
-    /// It is terminated, or has migrated to another cluster.
+    /// Whether the topic is terminated or has migrated to another cluster.
     has_ended: bool,
 
     subs: SubscriptionTable,
@@ -114,38 +116,40 @@ pub(crate) struct Topic {
     limits: Option<Limits>,
     retention: Option<Retention>,
     quota: Option<Box<TopicQuota>>,
-    /// Its publish rate, if it has one or had one.
+    /// The topic's publish rate limiter, if it has or had a limit.
     rate: Option<Box<TopicRate>>,
     group: Option<GroupKey>,
-    /// One of its dispatch rates is relative to the publish rate.
+    /// Whether one of the topic's dispatch rates is relative to the publish rate.
     has_relative_rate: bool,
-    /// It had entries when it was loaded: time alone removes none while an upgrade's grace period runs.
+    /// Whether the topic had entries when it was loaded. If so, time-based policies remove none
+    /// during the grace period after an upgrade.
     in_grace: bool,
-    /// Since when checks have found it unused, monotonic milliseconds.
+    /// The time since which inactivity checks have found the topic unused, in monotonic
+    /// milliseconds.
     pub(crate) unused_since: Option<u64>,
-    /// The ledger before which the last request wants all offloaded.
+    /// The ledger id from the last offload request; all earlier ledgers are to be offloaded.
     offload_before: Option<i64>,
     pub(crate) residence: residence::Residence,
 
     footprint: footprint::Footprint,
     counters: Counters,
-    /// Recently stored entries, by size and latency.
+    /// Size and latency statistics of recently stored entries.
     writes: Option<Box<WriteMeter>>,
 }
 
-/// What a topic has counted since it was loaded. An unload resets it.
+/// A topic's counters since it was loaded. An unload resets them.
 #[derive(Default)]
 struct Counters {
     inbound: Traffic,
     entries_added: u64,
     /// Messages and bytes delivered to subscriptions that were deleted since.
     delivered_to_deleted: (u64, u64),
-    /// Times that its publish rate has held a connection.
+    /// The number of times the topic's publish rate limit has paused a connection.
     rate_limited: u64,
-    /// When delayed messages last expired for their wait, on the wall clock.
+    /// The wall-clock time at which delayed messages last expired before their delivery time.
     expired_early_ms: Option<u64>,
     discards: Option<Box<Discards>>,
-    /// The part of these counters that the totals of its namespace include.
+    /// The part of these counters that is already included in the namespace's totals.
     reported: Totals,
 }
 
@@ -212,25 +216,28 @@ impl Topic {
         self.name.domain() == Domain::Persistent
     }
 
-    /// Without replicators.
+    /// Returns the number of subscriptions, excluding replicators.
     pub(crate) fn subscription_count(&self) -> usize {
         self.subs.len() - self.replicators.len()
     }
 
-    /// Connected producers and consumers, without the pump.
+    /// Returns the numbers of connected producers and consumers, excluding the broker's own
+    /// replication consumers.
     pub(crate) fn client_counts(&self) -> (usize, usize) {
         let subs = self.subs.values(roles::visible);
         let consumers = subs.map(|sub| sub.consumers.len());
         (self.producers.len(), consumers.sum())
     }
 
-    /// Why no client may join the topic or change it, if it is being deleted. The client tries again, as with Pulsar.
+    /// Returns the error text for clients if the topic is being deleted. Clients retry, as with
+    /// Pulsar.
     pub(crate) fn deletion_refusal(&self) -> Option<String> {
         (self.deleting || self.deleted)
             .then(|| format!("Topic {} is being deleted: come again", self.name))
     }
 
-    /// The last entry that consumers may get: the confirmed one, or the one before the first of an open transaction.
+    /// Returns the last position that consumers may read: the last committed entry, or the entry
+    /// before the first one of an open transaction.
     #[inline]
     fn readable(&self) -> Position {
         let first_open = self
@@ -243,12 +250,12 @@ impl Topic {
         })
     }
 
-    /// The compacted view, if it has one.
+    /// Returns the topic's compacted view, if any.
     fn view(&self) -> Option<&View> {
         view_of(&self.compaction)
     }
 
-    /// The topic's subscriptions, and its log as they see it.
+    /// Borrows the topic's subscriptions together with their view of the topic's log.
     #[inline]
     fn subscriptions<'a>(
         &'a mut self,
@@ -264,7 +271,7 @@ impl Topic {
         (&mut self.subs, log)
     }
 
-    /// Has the topic [polled](Self::poll) before the turn ends.
+    /// Schedules the topic to be [polled](Self::poll) before the current event loop iteration ends.
     #[inline]
     pub(crate) fn mark_dirty(&mut self, dirty: &mut Vec<TopicKey>) {
         if !self.dirty {
@@ -277,7 +284,7 @@ impl Topic {
         Timer::Topic(self.key, timer)
     }
 
-    /// Continues whatever can continue: compaction, pending reads, dispatch.
+    /// Advances the topic's pending work: compaction, pending reads and dispatch.
     pub(crate) fn poll(&mut self, cx: &mut TopicContext<'_>) {
         self.dirty = false;
         if self.compaction.is_some() {
@@ -295,7 +302,7 @@ impl Topic {
         }
     }
 
-    /// A timer that was set for `at` is due.
+    /// Handles a timer that was set for the time `at`.
     pub(crate) fn on_timer(&mut self, cx: &mut TopicContext<'_>, timer: TopicTimer, at: u64) {
         match timer {
             TopicTimer::PublishRate => rate::release_due(self, cx),
@@ -328,7 +335,8 @@ impl Topic {
         }
     }
 
-    /// Ends all that the topic has under way, before it is deleted. It appends nothing about itself to the log.
+    /// Stops all of the topic's activity before it is deleted. Appends no records about the topic
+    /// to the log.
     pub(crate) fn tear_down(&mut self, cx: &mut TopicContext<'_>) {
         self.deleted = true;
         self.close_clients(cx, false);
@@ -345,7 +353,8 @@ impl Topic {
         self.leave_core(cx);
     }
 
-    /// The shard begins to leave its core. Whatever could append to the log ends, except SENDs that wait for receipts.
+    /// Prepares the topic for its shard's move to another core. Stops everything that could append
+    /// to the log; SENDs that wait for receipts still complete.
     pub(crate) fn begin_drain(&mut self, cx: &mut TopicContext<'_>) {
         let text = format!("Topic {} is moving: come again", self.name);
         access::refuse_queued(self, cx, ServerError::ServiceNotReady, &text);
@@ -367,7 +376,8 @@ impl Topic {
         !self.reads.is_empty()
     }
 
-    /// Removes the topic from the limits of its core, and fails the reads that are left. It has no clients any more.
+    /// Removes the topic from its core's rate and unacked-message limits, and fails its remaining
+    /// reads. The topic must have no clients.
     pub(crate) fn leave_core(&mut self, cx: &mut TopicContext<'_>) {
         reads::cancel(self, cx, reads::Cancelled::Moving);
         for sub in self.subs.keys(roles::any) {
@@ -378,8 +388,9 @@ impl Topic {
         cx.limits.dispatch.forget_topic(self.key);
     }
 
-    /// The accounts of the consumers, and the messages that they hold. An error says what does not add up, or, unless
-    /// `busy`, which subscription stands still for no reason.
+    /// Checks the topic's invariants, and returns the consumers' permit accounting and the number
+    /// of unacknowledged messages. The error describes an inconsistency or, unless `busy`, a
+    /// subscription that is stalled for no reason.
     pub(crate) fn audit(
         &self,
         limits: &CoreLimits,

@@ -29,7 +29,7 @@ use crate::subscription::replicator::dispatch::{Verdict, judge};
 use crate::subscription::{Subscription, prepare, roles};
 use crate::time::Now;
 
-/// The id of every entry.
+/// The message id of every entry of a non-persistent topic.
 const ID: Position = Position::new(0, 0);
 
 /// Answers one SEND and dispatches its entry.
@@ -220,7 +220,8 @@ fn choose(
     }
 }
 
-/// Each entry is a dispatch pass of its own: permits are checked before each, and consumers take turns entry by entry.
+/// Ends the dispatch pass. On a non-persistent topic each entry is its own pass, so permits are
+/// checked before every entry and consumers alternate entry by entry.
 pub(super) fn end_pass(sub: &mut Subscription) {
     sub.dispatcher.end_pass();
     sub.consumers.end_turn();

@@ -12,22 +12,22 @@ use crate::name::{Domain, TopicName};
 use crate::subscription::roles;
 use vela_config::SubTypes;
 
-/// Limits and switches of a topic. 0 = no limit.
+/// The effective limits and feature switches of a topic. A limit of 0 means unlimited.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub(super) struct Limits {
     /// Messages are deduplicated by their sequence ids.
     pub(super) dedup: bool,
     /// Messages must be encrypted.
     pub(super) encryption: bool,
-    /// Producers at once.
+    /// The maximum number of concurrent producers.
     pub(super) producers: u32,
-    /// Consumers at once.
+    /// The maximum number of concurrent consumers.
     pub(super) consumers: u32,
-    /// Consumers of one subscription at once.
+    /// The maximum number of concurrent consumers per subscription.
     pub(super) consumers_per_subscription: u32,
-    /// Subscriptions.
+    /// The maximum number of subscriptions.
     pub(super) subscriptions: u32,
-    /// Bytes of one entry, checksum and metadata included.
+    /// The maximum size of an entry in bytes, including checksum and metadata.
     pub(super) message_size: u32,
     /// Uncompacted bytes above which the topic is compacted.
     pub(super) compaction_threshold: u64,
@@ -41,7 +41,7 @@ pub(super) struct Limits {
     pub(super) delay_tick_ms: u64,
     /// The age at which messages expire, seconds.
     pub(super) ttl_seconds: u32,
-    /// It changes when the schema is erased.
+    /// A counter that changes whenever the topic's schema is deleted.
     schema_erasures: u32,
 }
 
@@ -97,15 +97,17 @@ impl Topic {
         }
     }
 
-    /// Applies the policies to a topic that is used before its shard has come to it.
+    /// Applies the policies now if the topic is used before its shard's periodic pass has applied
+    /// them.
     pub(crate) fn ensure_policies(&mut self, cx: &mut TopicContext<'_>) {
         if self.limits.is_none() {
             self.apply_policies(cx);
         }
     }
 
-    /// Applies what does not depend on the number of subscriptions. Each opening calls this, so it is decided by the
-    /// current policies even while a change is on its way through the shard.
+    /// Applies the policies whose cost does not depend on the number of subscriptions. Called for
+    /// every PRODUCER and SUBSCRIBE, so that these see the current policies even while a change is
+    /// still propagating through the shard.
     pub(super) fn apply_limits(&mut self, cx: &mut TopicContext<'_>) {
         retention::configure(self, cx.engine);
         quota::configure(self, cx.engine);
@@ -140,7 +142,7 @@ impl Topic {
         }
     }
 
-    /// Gives a subscription its charges, its dispatch rates and its limits of unacknowledged messages.
+    /// Updates a subscription's memory charges, dispatch rates and unacked-message limits.
     pub(super) fn configure_subscription(
         &mut self,
         cx: &mut TopicContext<'_>,

@@ -1,4 +1,5 @@
-//! When a topic can leave memory, and what it takes along that the log does not have.
+//! Decides when a topic can be unloaded from memory, and preserves the in-memory state that the log
+//! does not have.
 
 use vela_limiter::TokenBucket;
 use vela_log::Position;
@@ -12,22 +13,26 @@ use crate::limits::nanos;
 use crate::subscription::roles;
 use crate::timers::Check;
 
-/// How long after its last use a topic stays for somebody to fetch a status, milliseconds.
+/// How long a topic with a pollable status, such as that of a compaction, stays loaded after its
+/// last use, in milliseconds.
 const STATUS_MS: u64 = 60_000;
 
-/// What a loaded topic keeps for its unloading.
+/// The state that a loaded topic keeps to decide on its unloading.
 #[derive(Default)]
 pub(crate) struct Residence {
-    /// When a client last left it or a request named it, monotonic milliseconds. `None`: only a policy has needed it.
+    /// The time at which a client last left the topic or a request named it, in monotonic
+    /// milliseconds. `None` if only a policy check has needed the topic.
     pub(crate) used_ms: Option<u64>,
-    /// Its place in its shard's queue of topics without clients.
+    /// The topic's position in its shard's queue of topics without clients.
     pub(crate) queued_at: Option<u64>,
-    /// The first entry of the backlog at the last search by age, and its time on the wall clock.
+    /// The position and wall-clock timestamp of the backlog's first entry, as of the last search by
+    /// age.
     pub(super) oldest: Option<(Position, u64)>,
     pub(crate) checked: Checked,
 }
 
-/// When a topic was last loaded for a check that its summary cannot decide, monotonic seconds; 0 = not since its use.
+/// The times at which an idle topic was last loaded for checks that its summary cannot decide, in
+/// monotonic seconds; 0 if not since its last use.
 #[derive(Copy, Clone, Default, Eq, PartialEq)]
 pub(crate) struct Checked {
     quota: u32,
@@ -43,20 +48,21 @@ impl Checked {
     }
 }
 
-/// The clocks of policies that an idle topic keeps beside its record. Most have none.
+/// The policy timestamps that are kept in memory for an unloaded topic. Most topics need none.
 #[derive(Default, Eq, PartialEq)]
 pub(crate) struct Notes {
-    /// [`Topic::unused_since`].
+    /// The saved value of [`Topic::unused_since`].
     pub(crate) unused_since: Option<u64>,
     /// The time of the backlog's first entry on the wall clock, milliseconds; 0 = unknown.
     pub(crate) oldest_ms: u64,
     pub(crate) checked: Checked,
-    /// Since when each subscription has no consumer, by name, and then each producer of deduplication, by rank.
-    /// Monotonic seconds. Empty if all have the time of the record.
+    /// The time since which each subscription (by name) has had no consumer, followed by the
+    /// disconnect time of each deduplicated producer (by rank), in monotonic seconds. Empty if all
+    /// equal the idle record's timestamp.
     pub(crate) absences: Box<[u32]>,
 }
 
-/// Rounded up, so that nothing expires early.
+/// Converts milliseconds to seconds, rounding up so that nothing expires early.
 pub(crate) fn seconds(ms: u64) -> u32 {
     u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX)
 }
@@ -70,7 +76,7 @@ pub(crate) fn has_clients(topic: &Topic) -> bool {
             .any(|sub| !sub.consumers.is_empty())
 }
 
-/// Whether a topic without clients has something under way that only its memory knows of.
+/// Returns whether a topic without clients has work in progress that unloading would lose.
 pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
     let Topic {
         dirty,
@@ -82,11 +88,11 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         terminated,
         subs,
         residence,
-        // `has_clients` asks about these.
+        // `has_clients` checks these fields.
         producers: _,
         producer_names: _,
         access: _,
-        // The calls below ask about these.
+        // The calls below check these fields.
         compaction: _,
         transactions: _,
         replicated_subscriptions: _,
@@ -94,15 +100,15 @@ pub(crate) fn is_busy(topic: &Topic, cx: &TopicContext<'_>) -> bool {
         offload_before: _,
         quota: _,
         rate: _,
-        // `take_notes` keeps these.
+        // `take_notes` saves these fields.
         inactive_producers: _,
         unused_since: _,
-        // Statistics and caches begin anew.
+        // These statistics and caches are reset when the topic is loaded again.
         counters: _,
         writes: _,
         markers: _,
         end_announced: _,
-        // A load restores these from the log and the policies.
+        // Loading the topic restores these fields from the log and the policies.
         name: _,
         key: _,
         has_ended: _,
@@ -140,8 +146,9 @@ fn is_in_debt(topic: &Topic, cx: &TopicContext<'_>) -> bool {
     pace.is_some_and(|pace| pace.messages.iter().chain(&pace.bytes).any(owes))
 }
 
-/// How long a topic stays after its last use, however short memory is. Rates begin with full buckets when it is loaded,
-/// so it stays for their period: reconnecting must not get a client more.
+/// Returns how long a topic stays loaded after its last use, however short memory is. Rate limiters
+/// start with full buckets on load, so the topic stays for one rate period; otherwise a client
+/// could exceed its rate by reconnecting.
 fn lingers_ms(topic: &Topic, cx: &TopicContext<'_>) -> u64 {
     let has_status = topic.offload_before.is_some()
         || compaction::status(topic) != CompactionStatus::NotRun
@@ -168,7 +175,8 @@ fn first_held(topic: &Topic) -> Option<Position> {
     (topic.state.ledgers).next(quota::slowest_subscription(topic)?.1)
 }
 
-/// Prepares a topic for leaving. Returns the time for its record, monotonic seconds, and its notes.
+/// Prepares a topic for unloading. Returns the timestamp for its idle record, in monotonic seconds,
+/// and the policy timestamps to keep.
 pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, Notes) {
     topic.inactive_producers.store(cx.commits, &mut topic.state);
     let consumers = expiring(topic).map(|key| topic.subs[key].idle_since.unwrap_or(cx.now.ms));
@@ -189,7 +197,8 @@ pub(crate) fn take_notes(topic: &mut Topic, cx: &mut TopicContext<'_>) -> (u32, 
     (since, notes)
 }
 
-/// Applies the policies to a topic that was idle, and sets its clocks as if it had stayed.
+/// Applies the policies to a topic that was just reloaded, and restores its policy timestamps as if
+/// it had stayed in memory.
 pub(crate) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>, since: u32, notes: &Notes) {
     // `notes.absences` has one idle time for each subscription that existed at the unload, in the order of their names.
     // List those first: applying the policies may create further subscriptions on a segment.

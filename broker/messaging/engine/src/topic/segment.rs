@@ -1,8 +1,9 @@
 //! A topic as a segment of a scalable topic.
 //!
-//! A durable subscription is registered in the metadata store before it gets a cursor, and each segment creates the
-//! cursors of all registered ones by itself. So a split copies nothing, and no order of events leaves a child without
-//! a cursor. A sealed segment says in the store which stream subscriptions have drained it.
+//! A durable subscription is registered in the metadata store before it gets a cursor, and each
+//! segment creates the cursors of all registered subscriptions itself. So a split copies nothing,
+//! and no order of events leaves a child segment without a cursor. A sealed segment records in the
+//! metadata store which stream subscriptions have drained it (*marks*).
 
 use bytes::Bytes;
 use vela_log::Position;
@@ -27,27 +28,30 @@ use crate::time::Now;
 use crate::timers::TopicTimer;
 use crate::{cost, key_writes};
 
-/// The pause before a mark of a drained segment is written again, milliseconds.
+/// Delay before the "drained" mark of a sealed segment is checked and written again, in
+/// milliseconds.
 const RETRY_MS: u64 = 1000;
 
-/// What the scalable topics say about a name that a client opens.
+/// How a topic name that a client opens relates to the known scalable topics.
 pub(crate) enum Listing {
-    /// Nothing.
+    /// The name belongs to no scalable topic.
     Ordinary,
-    /// It is a segment of a layout, and is created if it is missing.
+    /// The name is a segment in a scalable topic's layout, and the segment is created if it is
+    /// missing.
     Listed,
-    /// It is not created, because a scalable topic has taken the name.
+    /// The topic is not created, because a scalable topic has the same name.
     Taken(OpenError),
-    /// It names a segment that this core does not know. The client may have a newer layout.
+    /// The name is a segment that this core does not know. The client may have a newer layout.
     Unknown(OpenError),
-    /// It names a segment that does not exist any more, or never did.
+    /// The name is a segment that no longer exists, or never did.
     Gone(OpenError),
 }
 
 pub(crate) fn listing(cx: &Context, name: &TopicName) -> Listing {
     let record = cx.metadata.scalable(name).map(|it| it.record);
     let missing = || format!("Topic {name} does not exist");
-    // A broker of a cluster may be behind for long. Clients repeat after MetadataError, and skip a segment that is not found.
+    // In a cluster, a broker's metadata may lag for long. Clients retry after MetadataError, but
+    // skip a segment that is not found.
     let unknown = || match cx.cluster {
         Some(_) => Listing::Unknown((ServerError::MetadataError, missing())),
         None => Listing::Unknown((ServerError::TopicNotFound, missing())),
@@ -68,7 +72,8 @@ pub(crate) fn listing(cx: &Context, name: &TopicName) -> Listing {
     }
 }
 
-/// What a topic takes when it is created, with the cursors that it gets if it is a segment.
+/// Returns the memory of a newly created topic, including the cursors that it gets if it is a
+/// segment.
 pub(crate) fn initial_size(cx: &Context, name: &TopicName) -> Size {
     let subscriptions = cx.metadata.segment(name).map(|(it, _)| it.subscriptions());
     let cursors = subscriptions.into_iter().flatten();
@@ -77,7 +82,8 @@ pub(crate) fn initial_size(cx: &Context, name: &TopicName) -> Size {
     })
 }
 
-/// The most that an idle segment grows by when it is loaded, and gets the cursors of newer subscriptions.
+/// Returns the most memory that an idle segment can gain on loading, when it gets cursors for newer
+/// subscriptions.
 pub(crate) fn growth_at_load(cx: &Context, name: &TopicName, summary: &Summary) -> u64 {
     let registered = (cx.metadata.segment(name)).map_or(0, |(it, _)| it.subscriptions().len());
     match registered as u64 + u64::from(summary.is_compacted) > summary.cursors {
@@ -86,7 +92,8 @@ pub(crate) fn growth_at_load(cx: &Context, name: &TopicName, summary: &Summary) 
     }
 }
 
-/// Gives a segment the cursors and the seal that the metadata has for it.
+/// Brings a segment in line with the metadata: creates missing cursors, and terminates the segment
+/// if it is sealed.
 #[inline(never)]
 pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let Some((scalable, segment)) = cx.engine.metadata.segment(&topic.name) else {
@@ -96,7 +103,8 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         return;
     }
     let (id, is_sealed) = (segment.id, !segment.is_active());
-    // Each opening comes here, so the two sorted lists are walked once.
+    // This runs for every PRODUCER and SUBSCRIBE, so the two sorted lists are compared in a single
+    // pass.
     let mut present = topic.sub_names.keys().peekable();
     let missing = scalable.subscriptions().iter().filter(|(name, _)| {
         while present.next_if(|it| it < name).is_some() {}
@@ -109,7 +117,8 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         };
         topic.create_durable(cx, &name, start, &it.properties);
     }
-    // A restored log may be older than the restored record.
+    // After a restore, the segment's log may be older than the scalable topic's metadata, and lack
+    // the termination.
     if is_sealed && topic.state.terminated.is_none() {
         terminate::terminate(topic, cx, Responder::new(drop));
     }
@@ -121,7 +130,7 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// A durable subscription that a client uses.
+/// A durable subscription that a client requests on a segment.
 pub(super) struct Wanted<'a> {
     pub(super) name: &'a str,
     pub(super) earliest: bool,
@@ -129,8 +138,9 @@ pub(super) struct Wanted<'a> {
     pub(super) properties: &'a [(String, String)],
 }
 
-/// Makes sure that a subscription of a [configured](configure) segment is registered. `Ok(Some(_))`: the opening waits for that, and gets this
-/// error if it takes too long.
+/// Ensures that a subscription of a [configured](configure) segment is registered in the metadata
+/// store. `Ok(Some(error))` means that the open request must wait for the registration, and gets
+/// this error on timeout.
 pub(super) fn register(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
@@ -161,7 +171,7 @@ pub(super) fn register(
         scalable::subscription_key(&topic.name, name),
         registration.write(),
     );
-    // Registrations that are under way have been admitted, and are not charged yet.
+    // Registrations in progress have been admitted but not charged yet, so count their memory too.
     let count = scalable.record.segments().len() * (1 + cx.engine.key_writes.beside(&key));
     let cursors = Size::subscription(name, wanted.properties).times(count);
     cursors
@@ -176,7 +186,8 @@ pub(super) fn register(
     Ok(Some((ServerError::MetadataError, text)))
 }
 
-/// Why a subscription may not be deleted from this topic alone, if it may not.
+/// Returns an error text if the subscription belongs to a whole scalable topic and may not be
+/// deleted from this segment alone.
 pub(super) fn deletion_refusal(topic: &Topic, cx: &Context, subscription: &str) -> Option<String> {
     let (scalable, _) = cx.metadata.segment(&topic.name)?;
     scalable.subscriptions().contains_key(subscription).then(|| {
@@ -188,7 +199,8 @@ pub(super) fn deletion_refusal(topic: &Topic, cx: &Context, subscription: &str) 
     })
 }
 
-/// Why a subscription may not be created on this topic alone, if it may not.
+/// Returns an error text if this topic is a segment, on which a subscription may not be created
+/// alone.
 pub(super) fn creation_refusal(topic: &Topic, cx: &Context, subscription: &str) -> Option<String> {
     cx.metadata.segment(&topic.name)?;
     let is_new = !topic.sub_names.contains_key(subscription);
@@ -201,9 +213,11 @@ pub(super) fn creation_refusal(topic: &Topic, cx: &Context, subscription: &str) 
     })
 }
 
-/// The key of a subscription's mark on a terminated segment, and whether it is to be set, if the store has it wrong.
+/// If the metadata store has a wrong "drained" mark for a subscription on a terminated segment,
+/// returns the mark's key and whether it should be set.
 ///
-/// Only a consumer that keeps the order of keys needs a mark. A group is given each sealed segment until it has one.
+/// Only consumers that preserve key order need the mark. A consumer group is assigned each sealed
+/// segment until that segment is marked.
 fn wrong_mark(topic: &Topic, cx: &Context, key: SubscriptionKey) -> Option<(String, bool)> {
     let (scalable, segment) = cx.metadata.segment(&topic.name)?;
     let sub = (topic.subs.find(key)).filter(|sub| sub.cursor.is_some() && topic.terminated)?;
@@ -220,7 +234,8 @@ fn wrong_mark(topic: &Topic, cx: &Context, key: SubscriptionKey) -> Option<(Stri
     })
 }
 
-/// Corrects a subscription's mark, once the acknowledgments so far are committed.
+/// Corrects a subscription's "drained" mark in the metadata store, once the acknowledgments so far
+/// are committed.
 #[cold]
 pub(super) fn review_mark(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if wrong_mark(topic, cx.engine, key).is_some()
@@ -231,7 +246,8 @@ pub(super) fn review_mark(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Sub
     }
 }
 
-/// The state that [`review_mark`] has found is committed. The timer looks at the outcome, and at what has changed since.
+/// Writes the "drained" mark after the state found by [`review_mark`] is committed. A timer then
+/// checks the write's outcome and any later changes.
 pub(super) fn write_mark(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -247,7 +263,7 @@ pub(super) fn write_mark(
     {
         key_writes::write(cx.engine, mark, is_drained.then(Bytes::new));
     }
-    // Equal deadlines make one timer.
+    // Round the deadline so that repeated calls share one timer.
     let at = (cx.now.ms + RETRY_MS).next_multiple_of(RETRY_MS);
     cx.timers.set(at, topic.timer(TopicTimer::Mark(key)));
 }
@@ -327,7 +343,8 @@ fn is_behind_metadata(cx: &Context, name: &TopicName, summary: &Summary) -> bool
         })
 }
 
-/// The same for an idle segment, unless it must be loaded for that.
+/// Returns the usage of an idle segment from its summary, or `None` if the segment must be loaded
+/// for that.
 pub(crate) fn idle_usage(
     cx: &Context,
     name: &TopicName,

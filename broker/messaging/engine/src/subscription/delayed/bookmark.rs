@@ -1,7 +1,9 @@
-//! Where a subscription with many delayed entries continues after a time without consumers, a restart or a move.
+//! Bookmarks: the point at which a subscription with many delayed entries resumes reading after it
+//! had no consumers, after a restart, or after its shard moved.
 //!
-//! Acknowledgments only add up, so a bookmark stays true however old it is, until a seek or a repair takes some back. A
-//! durable subscription stores it as a property of its topic, after the acknowledgments that it relies on.
+//! Acknowledgments only accumulate, so an old bookmark stays valid until a seek or a repair undoes
+//! some. A durable subscription stores its bookmark as a topic property, logged after the
+//! acknowledgments that the bookmark relies on.
 
 use bytes::{Buf, BufMut};
 use vela_log::sorted::DueKey;
@@ -14,14 +16,17 @@ use super::queue::Queue;
 use super::stretches::Stretch;
 use crate::commit::CommitLog;
 
-/// Entries that a bookmark lists. It ends before the first one that finds no room.
+/// Maximum number of unacknowledged entries listed in a bookmark. The bookmark ends before the
+/// first entry that does not fit.
 const OPEN_MAX: usize = 4096;
-/// A bookmark is renewed after so many milliseconds, if any entry was put aside or dispatched.
+/// Interval in milliseconds at which a bookmark is updated, if any entry was delayed or dispatched.
 const RENEW_MS: u64 = 60_000;
-/// It is renewed earlier after so many entries, or as many as memory may have.
+/// Number of delayed or dispatched entries after which a bookmark is updated early. The in-memory
+/// limit on delayed entries applies if it is lower.
 const RENEW_ENTRIES: usize = 16_384;
 
-/// Says that every unacknowledged entry up to `read` is in `open`, or is delayed with the key `from` or a later one.
+/// A resume point for delayed delivery. Every unacknowledged entry up to `read` is either listed in
+/// `open`, or is delayed with a (delivery time, position) key of `from` or later.
 #[derive(Eq, PartialEq, Debug)]
 pub(super) struct Bookmark {
     read: Position,
@@ -30,7 +35,8 @@ pub(super) struct Bookmark {
 }
 
 impl Bookmark {
-    /// `None` while an entry without a time is due.
+    /// Builds a bookmark from the current state. Returns `None` while an entry whose delivery time
+    /// was lost is due.
     fn of(sub: &Subscription, queue: &Queue, state: &TopicState) -> Option<Self> {
         let acks = sub.acks(state);
         let from = queue
@@ -63,7 +69,7 @@ impl Bookmark {
         })
     }
 
-    /// Approximate bytes, with those of the property.
+    /// Returns the approximate memory in bytes, including the stored topic property.
     pub(super) fn memory(&self) -> usize {
         2 * (size_of::<Self>() + size_of_val(&*self.open))
     }
@@ -89,21 +95,22 @@ impl Bookmark {
     }
 }
 
-/// What has happened since the bookmark was renewed. A crash costs about that much reading.
+/// Tracks the activity since the bookmark was last updated. After a crash, about that many entries
+/// are read again.
 #[derive(Default)]
 pub(super) struct Renewal {
     entries: usize,
-    /// Monotonic milliseconds.
+    /// The time of the last update, in monotonic milliseconds.
     at_ms: u64,
 }
 
 impl Renewal {
-    /// An entry is put aside or dispatched.
+    /// Counts an entry that was delayed or dispatched.
     pub(super) fn note(&mut self) {
         self.entries += 1;
     }
 
-    /// Whether it is time for a new bookmark. The count then begins anew.
+    /// Returns whether the bookmark should be updated now, and resets the count if so.
     pub(super) fn is_due(&mut self, rule: &Rule, now_ms: u64) -> bool {
         let is_old = self.entries > 0 && now_ms >= self.at_ms + RENEW_MS;
         let is_due = is_old || self.entries > rule.limit.min(RENEW_ENTRIES);
@@ -135,7 +142,7 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     let Some(new) = Bookmark::of(sub, queue, state).filter(is_better) else {
         return;
     };
-    // A broker that knows only earlier formats would keep the property over a seek.
+    // A broker that supports only older storage formats would not delete the property on a seek.
     if let Some(cursor) = sub.cursor
         && commits.log.format().allows(Feature::Schedules)
         && commits.refusal().is_none()
@@ -145,7 +152,8 @@ pub(crate) fn renew(sub: &mut Subscription, commits: &mut CommitLog, state: &mut
     sub.delayed.bookmark = Some(Box::new(new));
 }
 
-/// Deletes the bookmark. That has to precede the record which resets or deletes the cursor.
+/// Deletes the bookmark. Must be called before logging the record that resets or deletes the
+/// cursor.
 pub(crate) fn forget(sub: &mut Subscription, commits: &mut CommitLog, state: &mut TopicState) {
     if sub.delayed.bookmark.take().is_some()
         && let Some(key) = sub.cursor.map(property)
@@ -155,7 +163,8 @@ pub(crate) fn forget(sub: &mut Subscription, commits: &mut CommitLog, state: &mu
     }
 }
 
-/// Has a subscription that is rewound continue at its bookmark, if its type delays entries.
+/// Moves a rewound subscription forward to its bookmark, if the subscription type supports delayed
+/// delivery.
 pub(crate) fn resume(sub: &mut Subscription, state: &TopicState) {
     let acks = sub.acks(state);
     if let Some(bookmark) = &sub.delayed.bookmark

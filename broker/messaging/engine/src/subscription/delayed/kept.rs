@@ -1,18 +1,20 @@
-//! Delayed entries in memory, and the bytes that they take.
+//! Delayed entries held in memory, and their memory accounting.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use bytes::Bytes;
 
-/// Memory of an entry beside its copy: its place in a tree that is half full, and the allocation.
+/// Memory overhead of a delayed entry in bytes, excluding its data: a slot in a half-full B-tree
+/// node, and the allocation.
 pub(super) const ENTRY_BYTES: usize = 144;
 
-/// One entry.
+/// A delayed entry held in memory.
 pub(super) struct Kept {
-    /// Its delivery time; 0 if the entry was given up, so that the time is lost.
+    /// The delivery time, or 0 if the entry was lost to damage and its time is unknown.
     pub(super) at_ms: u64,
-    /// A small entry as it is stored. Due entries are scattered over the log, and each would cost a whole block or piece.
+    /// A copy of the stored bytes, for small entries. Due entries are scattered over the log, so
+    /// reading each one would cost a whole block or table range.
     pub(super) copy: Option<Bytes>,
 }
 
@@ -22,14 +24,14 @@ impl Kept {
     }
 }
 
-/// How much a [`KeptMap`] may have.
+/// The capacity of a [`KeptMap`].
 #[derive(Copy, Clone)]
 pub(super) struct Room {
     pub(super) entries: usize,
     pub(super) bytes: usize,
 }
 
-/// An ordered map of entries that knows its memory.
+/// An ordered map of delayed entries that tracks its memory usage.
 pub(super) struct KeptMap<K> {
     entries: BTreeMap<K, Kept>,
     bytes: usize,
@@ -57,7 +59,7 @@ impl<K: Ord> KeptMap<K> {
         self.bytes
     }
 
-    /// Whether there is no room for another entry. The last one may exceed the bytes.
+    /// Returns whether the map is full. The last inserted entry may exceed the byte limit.
     pub(super) fn fills(&self, room: Room) -> bool {
         self.entries.len() >= room.entries || self.bytes >= room.bytes
     }

@@ -34,9 +34,11 @@ pub(crate) struct Rule {
     pub(crate) tick_ms: u64,
     /// `isDelayedDeliveryDeliverAtTimeStrict`: entries that are due within a tick are delayed too.
     pub(crate) strict: bool,
-    /// The limit on entries in each part of the queue. The limits on their bytes follow from it.
+    /// The maximum number of entries in each stage of the delayed queue. The byte limits are
+    /// derived from this number.
     pub(crate) limit: usize,
-    /// Clients are about to be refused for lack of memory, so no entry is copied.
+    /// Whether memory is so low that clients are about to be rejected. No entry data is copied
+    /// then.
     pub(crate) is_short: bool,
 }
 
@@ -47,12 +49,13 @@ impl Rule {
         self.enabled && at_ms > now_ms.saturating_add(early)
     }
 
-    /// Everything up to this time is due.
+    /// Returns the latest delivery time that counts as due at `now_ms`.
     fn due(&self, now_ms: u64) -> u64 {
         if self.enabled { now_ms } else { u64::MAX }
     }
 
-    /// Entries that one pass scans, makes due or evicts. It falls as more subscriptions share the core's turns.
+    /// Returns the number of entries that one dispatch pass scans, marks as due or evicts. The
+    /// number shrinks as more subscriptions share the core.
     fn step(&self) -> usize {
         (self.limit / 32).clamp(64, 1024)
     }
@@ -64,13 +67,14 @@ impl Rule {
     }
 }
 
-/// What a subscription has while it holds entries back.
+/// The state of a subscription that currently has delayed entries.
 #[derive(Default)]
 struct Active {
     queue: Queue,
     reader: reading::Reader,
     renewal: bookmark::Renewal,
-    /// Entries are overdue that are not in memory or not yet promoted, and new ones of their keys must not overtake them.
+    /// Whether new entries must wait because some overdue entries are not yet loaded or marked as
+    /// due. New entries with the same keys must not overtake those.
     holds_new: bool,
 }
 
@@ -89,7 +93,7 @@ impl Delayed {
         self.active.as_ref().map(|active| &active.queue)
     }
 
-    /// Whether dispatch has no delayed entries to look after.
+    /// Returns whether the subscription has no delayed entries.
     #[inline]
     pub(crate) fn is_empty(&self) -> bool {
         self.active.is_none()
@@ -100,7 +104,7 @@ impl Delayed {
         self.active.is_some() || self.bookmark.is_some()
     }
 
-    /// No waiting entry is due before this time.
+    /// Returns a lower bound on the delivery times of the waiting entries.
     pub(crate) fn next_time(&self) -> Option<u64> {
         self.queue()?.next_time()
     }
@@ -110,18 +114,18 @@ impl Delayed {
         self.active.as_ref().is_some_and(|it| it.holds_new)
     }
 
-    /// Whether an entry up to this position is known to wait.
+    /// Returns whether a delayed entry at or before `last` is in memory.
     pub(crate) fn waits_within(&self, last: Position) -> bool {
         self.queue()
             .is_some_and(|it| it.positions().any(|at| at <= last))
     }
 
-    /// Entries that are due and not dispatched.
+    /// Returns the number of entries that are due but not yet dispatched.
     pub(crate) fn due(&self) -> usize {
         self.due_from(Position::EARLIEST)
     }
 
-    /// The number of those from `first` on.
+    /// Returns the number of due, undispatched entries at or after `first`.
     pub(crate) fn due_from(&self, first: Position) -> usize {
         let count = |queue: &Queue| queue.due().len() - queue.due().range(..first).count();
         self.queue().map_or(0, count)
@@ -137,23 +141,24 @@ impl Delayed {
         self.queue()?.due().keys().next().copied()
     }
 
-    /// Whether an entry waits in memory for its time.
+    /// Returns whether the entry is waiting in memory for its delivery time.
     pub(super) fn has(&self, key: DueKey) -> bool {
         self.queue().is_some_and(|it| it.has(key))
     }
 
-    /// The copy of a small entry that is due or was dispatched lately.
+    /// Returns the in-memory copy of a small entry that is due or was recently dispatched.
     pub(super) fn copy_of(&self, position: Position) -> Option<Bytes> {
         self.queue()?.copy_of(position)
     }
 
-    /// Approximate memory of the entries and stretches, in bytes.
+    /// Returns the approximate memory of the delayed entries and of the log ranges (stretches) that
+    /// track the rest, in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.queue()
             .map_or(0, |it| size_of::<Active>() + it.memory())
     }
 
-    /// The same with the bookmark.
+    /// Returns the approximate memory in bytes, including the bookmark.
     pub(super) fn charged_bytes(&self) -> usize {
         self.memory() + self.bookmark.as_ref().map_or(0, |it| it.memory())
     }
@@ -165,14 +170,14 @@ impl Delayed {
             || (rule.enabled && self.next_time().is_some_and(|at| at <= at_ms))
     }
 
-    /// An entry waits for its time.
+    /// Holds an entry back until its delivery time.
     pub(super) fn put_aside(&mut self, key: DueKey, data: &[u8], rule: &Rule, now_ms: u64) {
         let active = self.active.get_or_insert_default();
         active.renewal.note();
         active.queue.put(key, data, rule, now_ms);
     }
 
-    /// An entry with a delivery time is dispatched.
+    /// Records that an entry with a delivery time was dispatched.
     pub(super) fn let_go(&mut self, key: DueKey, rule: &Rule, now_ms: u64) {
         if let Some(active) = &mut self.active {
             active.renewal.note();
@@ -180,14 +185,16 @@ impl Delayed {
         }
     }
 
-    /// Removes a due entry that was dispatched or acknowledged. True if that makes room for the next ones.
+    /// Removes a due entry that was dispatched or acknowledged. Returns `true` if more entries can
+    /// now become due.
     pub(crate) fn take(&mut self, position: Position) -> bool {
         self.active
             .as_mut()
             .is_some_and(|it| it.queue.take(position))
     }
 
-    /// Frees the memory of the entries up to `last`, which have expired. Linear in the entries that are kept.
+    /// Frees the delayed entries up to `last`, which have expired. Takes linear time in the number
+    /// of entries in memory.
     pub(super) fn remove_through(&mut self, last: Position) {
         self.active.take_if(|active| {
             active.queue.remove_through(last);
@@ -195,7 +202,7 @@ impl Delayed {
         });
     }
 
-    /// A timer fires. True if it is the one that was set last.
+    /// Handles a timer that fired. Returns `true` if it is the most recently set timer.
     pub(crate) fn fires(&mut self, at: u64) -> bool {
         self.timer.take_if(|set| *set == at).is_some()
     }

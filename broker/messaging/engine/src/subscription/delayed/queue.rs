@@ -1,7 +1,9 @@
-//! The delayed entries of a subscription on their way: far, soon, due, sent.
+//! The queue of a subscription's delayed entries. An entry passes through four stages: `far` (only
+//! in the log), `soon` (in memory), `due` and `sent`.
 //!
-//! Entries become due in the order of their times and positions, so none does before an earlier stretch is read. Those
-//! that are due together are dispatched in the order of the log.
+//! Entries become due in order of delivery time and position, so no entry becomes due before every
+//! log range (stretch) with an earlier time has been read. Entries that are due together are
+//! dispatched in log order.
 
 use bytes::Bytes;
 use vela_log::Position;
@@ -13,24 +15,28 @@ use super::sent::Sent;
 use super::stretches::Stretches;
 use crate::subscription::leftovers::Leftovers;
 
-/// How long before its time a stretch is read, in milliseconds.
+/// How long before its earliest delivery time a log range of delayed entries (stretch) is read, in
+/// milliseconds.
 const LEAD_MS: u64 = 10_000;
-/// An entry is near if its time is within so many milliseconds.
+/// An entry counts as near if its delivery time is within this many milliseconds.
 const NEAR_MS: u64 = 60_000;
-/// Up to so many entries are kept even if they are not near, so that a sparse backlog is seldom read.
+/// Number of entries kept in memory even if their delivery times are distant, so that a sparse
+/// backlog is rarely read.
 pub(super) const DISTANT_MAX: usize = 1024;
-/// Fewer entries are cheap to find again in the log, and need no bookmark.
+/// Number of delayed entries from which a bookmark is kept. Fewer entries are cheap to find again
+/// in the log.
 const MANY: usize = 256;
 /// The largest entry of which a copy is kept, in bytes.
 const COPY_MAX: usize = 2000;
-/// The bytes of each part for one entry of [`Rule::limit`].
+/// The byte budget of each queue stage, per entry allowed by [`Rule::limit`].
 const SOON_BYTES: usize = 128;
 const DUE_BYTES: usize = 32;
 const SENT_BYTES: usize = 96;
 pub(super) const LIMIT_BYTES: usize = SOON_BYTES + DUE_BYTES + SENT_BYTES;
-/// Each part may have these bytes whatever the limit.
+/// The minimum byte budget of each queue stage, regardless of the entry limit.
 const LEAST_BYTES: usize = 16 << 10;
-/// A stretch is read when the entries before it take less than one part in so many of their room.
+/// The next log range is read when the in-memory entries that are due before it fill less than
+/// `1 / REFILL_PARTS` of the capacity.
 const REFILL_PARTS: usize = 3;
 
 fn room(rule: &Rule, bytes_each: usize) -> Room {
@@ -42,19 +48,21 @@ fn room(rule: &Rule, bytes_each: usize) -> Room {
 
 #[derive(Default)]
 pub(super) struct Queue {
-    /// Where the entries are that memory does not have.
+    /// The log ranges that contain the delayed entries that are not in memory.
     pub(super) far: Stretches,
     soon: KeptMap<DueKey>,
-    /// Enough entries follow this one in `soon`: no later stretch is read until it is due.
+    /// No further log range is read until this entry is due, because enough entries follow it in
+    /// `soon`.
     refill_after: Option<DueKey>,
     due: KeptMap<Position>,
-    /// `due` was full, and gets no more until it is empty. Otherwise earlier positions would keep its last ones waiting.
+    /// Whether `due` was full and accepts no entries until it is empty. Otherwise newly due entries
+    /// at earlier positions would starve its last entries.
     is_draining: bool,
     pub(super) sent: Sent,
 }
 
 impl Queue {
-    /// Nothing waits, and nothing is due.
+    /// Returns whether no entry is waiting or due.
     pub(super) fn is_empty(&self) -> bool {
         self.soon.is_empty() && self.due.is_empty() && self.far.earliest().is_none()
     }
@@ -67,7 +75,7 @@ impl Queue {
         self.soon.bytes() + self.due.bytes() + self.sent.memory() + self.far.memory()
     }
 
-    /// The least [`Rule::limit`] that has room for the entries that wait.
+    /// Returns the smallest [`Rule::limit`] that would hold the waiting entries.
     pub(super) fn used(&self) -> usize {
         self.soon.bytes() / SOON_BYTES
     }
@@ -88,7 +96,7 @@ impl Queue {
         entry?.copy.clone()
     }
 
-    /// The entries in memory that wait or are due.
+    /// Returns the positions of the in-memory entries that are waiting or due.
     pub(super) fn positions(&self) -> impl Iterator<Item = Position> {
         (self.soon.keys().map(|key| key.1)).chain(self.due.keys().copied())
     }
@@ -102,7 +110,8 @@ impl Queue {
         self.next_key().map(|(at_ms, _)| at_ms)
     }
 
-    /// No unacknowledged entry of any part has an earlier key.
+    /// Returns a lower bound on the (delivery time, position) keys of the unacknowledged entries in
+    /// all stages.
     pub(super) fn least_key(&self, is_acked: impl Fn(Position) -> bool) -> Option<DueKey> {
         let entries = self.due.iter().chain(self.sent.entries().iter());
         let keys = entries.map(|(position, entry)| (entry.at_ms, *position));
@@ -112,7 +121,8 @@ impl Queue {
         })
     }
 
-    /// Adds an entry that was read from the log, to memory or to the stretches.
+    /// Adds an entry that was read from the log: to memory if it fits, otherwise to the tracked log
+    /// ranges.
     pub(super) fn put(&mut self, key: DueKey, data: &[u8], rule: &Rule, now_ms: u64) {
         // A slice would keep its whole block alive.
         let copy = || (data.len() <= COPY_MAX).then(|| Bytes::copy_from_slice(data));
@@ -121,7 +131,8 @@ impl Queue {
         }
     }
 
-    /// Keeps an entry in memory, if need be instead of a later one. False if earlier ones take the room.
+    /// Keeps an entry in memory, evicting a later one if necessary. Returns `false` if earlier
+    /// entries fill the capacity.
     pub(super) fn offer(
         &mut self,
         key: DueKey,
@@ -151,7 +162,8 @@ impl Queue {
         self.soon.len() > room.entries || self.soon.bytes() > room.bytes + 2 * COPY_MAX
     }
 
-    /// Evicts up to `most` of the latest entries, while there are too many. Then the copies go, if memory is short.
+    /// Evicts up to `most` of the latest entries while the queue is over capacity. If memory is
+    /// low, then also drops the copies of entry data.
     pub(super) fn shrink(&mut self, rule: &Rule, most: usize) {
         for _ in 0..most {
             if !self.has_too_many(rule) {
@@ -173,7 +185,7 @@ impl Queue {
         }
     }
 
-    /// Makes an entry due that was given up, so that dispatch acknowledges it.
+    /// Marks an entry that was lost to damage as due, so that dispatch acknowledges it.
     pub(super) fn put_lost(&mut self, position: Position) {
         self.due.insert(
             position,
@@ -184,7 +196,8 @@ impl Queue {
         );
     }
 
-    /// The entry that becomes due next, unless it waits for room or for an earlier stretch.
+    /// Returns the entry that becomes due next, or `None` if `due` is draining or an earlier log
+    /// range must be read first.
     fn next_soon(&self) -> Option<DueKey> {
         let first = *self.soon.keys().next().filter(|_| !self.is_draining)?;
         self.far
@@ -193,7 +206,8 @@ impl Queue {
             .then_some(first)
     }
 
-    /// Makes a step of the entries due whose time has come, and drops those that no longer wait for it.
+    /// Marks a bounded number of entries whose delivery time has passed as due. Entries for which
+    /// `waits` is false are dropped instead.
     pub(super) fn promote(&mut self, rule: &Rule, now_ms: u64, waits: impl Fn(Position) -> bool) {
         let room = room(rule, DUE_BYTES);
         for _ in 0..rule.step() {
@@ -209,14 +223,15 @@ impl Queue {
         }
     }
 
-    /// Removes a due entry. True if it was the last.
+    /// Removes a due entry. Returns `true` if it was the last due entry.
     pub(super) fn take(&mut self, position: Position) -> bool {
         let was_last = self.due.remove(&position).is_some() && self.due.is_empty();
         self.is_draining &= !was_last;
         was_last
     }
 
-    /// Notes an entry as sent. One that never waited and is long overdue is left out: it would set the bookmark far back.
+    /// Records an entry as sent. An entry that was never delayed and is long overdue is omitted,
+    /// because it would move the bookmark far back.
     pub(super) fn let_go(&mut self, key: DueKey, rule: &Rule, now_ms: u64) {
         let (at_ms, position) = key;
         let (due, oldest) = (self.due.get(&position), self.sent.oldest());
@@ -229,25 +244,27 @@ impl Queue {
         }
     }
 
-    /// When the earliest stretch is to be read. `None` if there is none, or memory has enough until more is dispatched.
+    /// Returns when to read the earliest log range, or `None` if there is none or enough entries
+    /// are in memory for now.
     fn refill_time(&self, rule: &Rule) -> Option<u64> {
         let far = self.far.earliest()?;
         let first = self.soon.keys().next().copied();
         let has_enough = first
             .zip(self.refill_after)
             .is_some_and(|(first, after)| first <= after && after < far);
-        // Only entries that were given up can exceed the limit.
+        // Only entries that were lost to damage can exceed the limit.
         let is_overfull = self.due.len() > rule.limit.max(1);
         (!has_enough && !is_overfull).then_some(far.0.saturating_sub(LEAD_MS))
     }
 
-    /// Whether the earliest stretch is to be read now.
+    /// Returns whether the earliest log range of delayed entries should be read now.
     pub(super) fn wants_refill(&self, rule: &Rule, now_ms: u64) -> bool {
         self.refill_time(rule)
             .is_some_and(|at| at <= rule.due(now_ms))
     }
 
-    /// Puts the next refill off if enough entries are before the earliest stretch. Linear in these.
+    /// Postpones the next refill if enough in-memory entries are due before the earliest log range.
+    /// Takes linear time in the number of those entries.
     pub(super) fn plan_refill(&mut self, rule: &Rule) {
         let room = room(rule, SOON_BYTES);
         let (mut entries, mut bytes) = (0, 0);
@@ -260,7 +277,8 @@ impl Queue {
         });
     }
 
-    /// When an entry becomes due or a stretch is to be read. A read that is under way wakes the topic by itself.
+    /// Returns the next time at which an entry becomes due or a log range must be read. A pending
+    /// read is ignored, because its completion wakes the topic.
     pub(super) fn next_work(&self, rule: &Rule, is_reading: bool) -> Option<u64> {
         if self.has_too_many(rule) {
             return Some(0);
@@ -279,7 +297,7 @@ impl Queue {
         self.far.remove_through(last);
     }
 
-    /// Has the entries freed over several turns.
+    /// Hands the entries to `leftovers`, which frees them over several event loop iterations.
     pub(super) fn discard(self, leftovers: &mut Leftovers) {
         leftovers.take(&mut self.soon.into_entries());
         leftovers.take(&mut self.due.into_entries());

@@ -1,4 +1,5 @@
-//! Refills the queue from its earliest stretch: out of the schedules of the tables, or else by a scan of the log.
+//! Refills the delayed queue from its earliest log range (stretch), using the tables' delivery-time
+//! indexes (schedules) or else a scan of the log.
 
 use vela_log::sorted::{DueRows, Lookup};
 use vela_log::{Position, Read, ReadHint, TopicState};
@@ -11,39 +12,42 @@ use super::{Active, Rule, bookmark};
 use crate::keys::TopicKey;
 use crate::time::Now;
 
-/// Due entries without a copy that are requested together.
+/// Number of due entries whose data is prefetched together if it is not in memory.
 const READ_AHEAD: usize = 8;
-/// How long schedules are left alone after they could not be read, in milliseconds.
+/// Backoff after a delivery-time index (schedule) could not be read, in milliseconds.
 const RETRY_MS: u64 = 10_000;
-/// The least time between two requests for schedules, in milliseconds.
+/// Minimum interval between two requests to build delivery-time indexes (schedules), in
+/// milliseconds.
 const REQUEST_MS: u64 = 1000;
 
-/// The state of the refills. Its times are monotonic milliseconds.
+/// The state for refilling the delayed queue from the log. Times are monotonic milliseconds.
 #[derive(Default)]
 pub(super) struct Reader {
     hint: ReadHint,
-    /// The last pass has requested a read.
+    /// Whether the last dispatch pass started a read that is still pending.
     is_waiting: bool,
-    /// Rows were requested. Their stretch must stay as it is, or the answer would not be found.
+    /// Whether rows of a delivery-time index were requested. Their log range must not change
+    /// meanwhile, or the response would not match it.
     wants_rows: bool,
     retry_at: u64,
     request_at: u64,
 }
 
 impl Active {
-    /// When the next pass has something to do, in milliseconds since the Unix epoch.
+    /// Returns when the next dispatch pass has work to do, in milliseconds since the Unix epoch.
     pub(super) fn next_work(&self, rule: &Rule) -> Option<u64> {
         self.queue.next_work(rule, self.reader.is_waiting)
     }
 }
 
-/// Whether an entry has no other way to a consumer than through the queue.
+/// Returns whether an entry still depends on the delayed queue: it is not acknowledged, in flight
+/// or reserved by a transaction.
 fn waits(sub: &Subscription, state: &TopicState, at: Position) -> bool {
     !sub.acks(state).is_acked(at) && !sub.is_in_flight(at) && !sub.is_reserved(state, at)
 }
 
-/// Begins a dispatch pass: reads a part of a stretch if one is near, and finds the entries whose time has come. Returns
-/// about how many entries that took.
+/// Begins a dispatch pass: reads part of a log range whose entries are due soon, and marks entries
+/// as due. Returns the approximate number of entries processed.
 pub(crate) fn read_on(
     log: &mut Log<'_>,
     sub: &mut Subscription,
@@ -88,7 +92,7 @@ pub(crate) fn read_on(
     work
 }
 
-/// Ends a dispatch pass. True if another one has something to do at once.
+/// Ends a dispatch pass. Returns `true` if another pass should run immediately.
 pub(crate) fn end_pass(log: &mut Log<'_>, sub: &mut Subscription, rule: &Rule, now: Now) -> bool {
     sub.memory.note(usize::MAX);
     let Some(active) = sub
@@ -118,7 +122,8 @@ pub(crate) fn end_pass(log: &mut Log<'_>, sub: &mut Subscription, rule: &Rule, n
     again
 }
 
-/// Dispatch waits for an entry: requests the next due ones too. They are scattered, so each takes a read of its own.
+/// Prefetches the next due entries while dispatch waits for a read. Due entries are scattered, so
+/// each needs its own read.
 pub(crate) fn read_ahead(log: &mut Log<'_>, sub: &Subscription) {
     let due = sub
         .delayed
@@ -126,7 +131,8 @@ pub(crate) fn read_ahead(log: &mut Log<'_>, sub: &Subscription) {
         .into_iter()
         .flat_map(|it| it.due().iter());
     for (at, entry) in due.take(READ_AHEAD) {
-        // Blocks could evict each other before dispatch has its turn.
+        // Prefetch only entries in sorted tables: log blocks could evict each other from the cache
+        // before they are dispatched.
         if entry.copy.is_none() && Some(*at) <= log.state.ledgers.last_sorted() {
             log.commits
                 .log
@@ -135,7 +141,7 @@ pub(crate) fn read_ahead(log: &mut Log<'_>, sub: &Subscription) {
     }
 }
 
-/// One turn's work on the earliest stretch.
+/// One event loop iteration's work on the earliest log range of delayed entries.
 struct Refill<'a, 'l> {
     log: &'a mut Log<'l>,
     sub: &'a mut Subscription,
@@ -158,7 +164,7 @@ impl Refill<'_, '_> {
                 return self.scan(stretch);
             }
         }
-        // The entries may have expired since their rows were requested.
+        // The entries may have expired since their index rows were requested.
         let Some(Stretch { first, last, from }) = far.scheduled() else {
             return;
         };
@@ -187,7 +193,8 @@ impl Refill<'_, '_> {
         self.queue.far.advance_scheduled(refused.or(next));
     }
 
-    /// Reads the start of a stretch. Entries for which there is no room form new stretches, with their true keys.
+    /// Scans the start of a log range (stretch). Entries that do not fit in memory form new ranges,
+    /// keyed by their actual delivery times.
     fn scan(&mut self, stretch: Stretch) {
         let state = &*self.log.state;
         let following = |sub: &Subscription, after: Position| {
@@ -217,7 +224,7 @@ impl Refill<'_, '_> {
             }
             next = following(self.sub, at);
         }
-        // The rest goes back first, so that no new stretch overlaps it.
+        // Reinsert the unscanned remainder first, so that no new range overlaps it.
         if let Some(first) = next {
             self.queue.far.insert(Stretch { first, ..stretch });
         }

@@ -1,4 +1,5 @@
-//! The delayed entries that were dispatched last. Redeliveries use their copies, and the bookmark their times.
+//! The most recently dispatched delayed entries. Redeliveries reuse their cached data, and the
+//! bookmark uses their delivery times.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,9 +11,9 @@ use super::kept::{ENTRY_BYTES, Kept, KeptMap, Room};
 #[derive(Default)]
 pub(super) struct Sent {
     entries: KeptMap<Position>,
-    /// The oldest first.
+    /// The entries' keys in dispatch order, oldest first.
     order: VecDeque<DueKey>,
-    /// So many of the oldest have lost their copies.
+    /// The number of oldest entries whose cached data has been dropped.
     bare: usize,
 }
 
@@ -29,12 +30,14 @@ impl Sent {
         self.entries.bytes() + self.order.capacity() * size_of::<DueKey>()
     }
 
-    /// Adds an entry. Copies get a third of the room, so that large ones do not displace the times.
+    /// Adds an entry. Cached data may use only a third of the capacity, so that large entries do
+    /// not displace the delivery times.
     pub(super) fn push(&mut self, position: Position, entry: Kept, room: Room) {
         if self.entries.contains_key(&position) {
             return;
         }
-        // More go than come, so a room that has shrunk is reached by and by.
+        // Evict up to two entries per insertion, so that the size gradually converges to a reduced
+        // capacity.
         for _ in 0..2 {
             if self.entries.fills(room) {
                 self.pop();
@@ -62,7 +65,7 @@ impl Sent {
         }
     }
 
-    /// Drops the oldest entries, as far as they are acknowledged.
+    /// Drops the oldest entries, stopping at the first unacknowledged one.
     pub(super) fn forget_acked(&mut self, is_acked: impl Fn(Position) -> bool) {
         while self.oldest().is_some_and(|key| is_acked(key.1)) {
             self.pop();

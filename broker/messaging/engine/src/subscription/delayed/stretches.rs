@@ -1,16 +1,17 @@
-//! Stretches of the log that contain the delayed entries which are not in memory.
+//! Ranges of the log (stretches) that contain the delayed entries that are not in memory.
 
 use vela_log::Position;
 use vela_log::sorted::DueKey;
 
-/// Stretches without a schedule that are kept at most. Beyond this, neighbours are joined.
+/// Maximum number of log ranges not covered by a delivery-time index. Beyond this limit, adjacent
+/// ranges are merged.
 pub(super) const MAX: usize = 512;
-/// The initial maximum length of such a stretch, in entries.
+/// Initial maximum length of a log range that must be scanned, in entries.
 const SPAN: i64 = 1024;
-/// An entry is out of order if it is due so many milliseconds before the previous one.
+/// An entry counts as out of order if it is due this many milliseconds before the previous entry.
 const DISORDER_MS: u64 = 1000;
 
-/// Stands for the entries from `first` to `last` whose keys are `from` or later.
+/// The delayed entries in `first..=last` whose (delivery time, position) keys are `from` or later.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(super) struct Stretch {
     pub(super) first: Position,
@@ -30,20 +31,23 @@ impl Stretch {
 
 #[derive(Default)]
 pub(super) struct Stretches {
-    /// The one that is read from the schedules of the tables. It may overlap the others.
+    /// The range that is read through the tables' delivery-time indexes (schedules). It may overlap
+    /// the scanned ranges.
     scheduled: Option<Stretch>,
-    /// Those that have to be scanned, in order and without overlaps.
+    /// The ranges that must be scanned, sorted and non-overlapping.
     scanned: Vec<Stretch>,
     earliest: Option<DueKey>,
-    /// How often [`SPAN`] was doubled.
+    /// The number of times [`SPAN`] has been doubled.
     doublings: u32,
     previous_ms: u64,
-    /// Entries that were added out of order. Scans would read them many times.
+    /// The number of entries added out of delivery-time order. Scans would read such entries many
+    /// times.
     pub(super) disorder: usize,
 }
 
 impl Stretches {
-    /// No entry has an earlier key. `None` if there is no stretch.
+    /// Returns a lower bound on the keys of the entries in all ranges, or `None` if there is no
+    /// range.
     pub(super) fn earliest(&self) -> Option<DueKey> {
         self.earliest
     }
@@ -82,7 +86,8 @@ impl Stretches {
                 self.earliest = self.earliest.min(Some(from));
             }
             None => {
-                // Evictions may go backwards through the log, and should not make a stretch each.
+                // Evictions may move backwards through the log. Extend the range backwards so that
+                // they do not each create a range.
                 let start = Position::new(position.ledger, position.entry / SPAN * SPAN);
                 let first = free.map_or(start, |free| start.max(free));
                 self.insert(Stretch { first, ..new });
@@ -90,7 +95,7 @@ impl Stretches {
         }
     }
 
-    /// Adds a stretch that has to be scanned.
+    /// Adds a range that must be scanned, merging it with overlapping ranges.
     pub(super) fn insert(&mut self, new: Stretch) {
         let start = self.scanned.partition_point(|it| it.last < new.first);
         let end = self.scanned.partition_point(|it| it.first <= new.last);
@@ -102,7 +107,8 @@ impl Stretches {
         }
     }
 
-    /// Halves the stretches. The earliest stays as it is: its scan may be under way, and must not begin again.
+    /// Halves the number of ranges by merging adjacent pairs. The earliest range is left unchanged,
+    /// because its scan may be in progress and must not restart.
     fn join_neighbours(&mut self) {
         let earliest = self.scanned.iter().min_by_key(|it| it.from).copied();
         let mut is_pair = false;
@@ -116,7 +122,8 @@ impl Stretches {
         self.doublings = (self.doublings + 1).min(8);
     }
 
-    /// The entries up to `through` are in schedules.
+    /// Records that the entries up to `through` are covered by delivery-time indexes (schedules)
+    /// and need no scan.
     pub(super) fn schedule_through(&mut self, through: Position) {
         self.scanned.retain_mut(|stretch| {
             if stretch.first <= through {
@@ -136,7 +143,8 @@ impl Stretches {
         self.scheduled
     }
 
-    /// The schedules are read up to `next`; `None`: to their end.
+    /// Records that the delivery-time indexes have been read up to `next`, or to their end if
+    /// `next` is `None`.
     pub(super) fn advance_scheduled(&mut self, next: Option<DueKey>) {
         self.scheduled = self
             .scheduled
@@ -145,14 +153,14 @@ impl Stretches {
         self.changed();
     }
 
-    /// The schedules cannot be read, so their stretch has to be scanned.
+    /// Falls back to scanning the indexed range, because its delivery-time indexes cannot be read.
     pub(super) fn unschedule(&mut self) {
         if let Some(stretch) = self.scheduled.take() {
             self.insert(stretch);
         }
     }
 
-    /// Removes the earliest stretch, if it has to be scanned.
+    /// Removes and returns the earliest range, if it is one that must be scanned.
     pub(super) fn take_scanned(&mut self) -> Option<Stretch> {
         let at = self
             .scanned
@@ -163,7 +171,7 @@ impl Stretches {
         Some(stretch)
     }
 
-    /// Removes the stretches that have no entry after `to`.
+    /// Removes the ranges that end at or before `to`.
     pub(super) fn remove_through(&mut self, to: Position) {
         self.scanned.retain(|it| it.last > to);
         self.scheduled.take_if(|it| it.last <= to);

@@ -92,7 +92,8 @@ fn a_queue_asks_for_passes_until_it_fits_a_lower_limit() {
 }
 
 proptest! {
-    /// The set stands for the log and its schedules, which cover a growing part of it and sometimes fail.
+    /// A set models the log. Its delivery-time indexes cover a growing part of the log, and reading
+    /// them sometimes fails.
     #[test]
     fn every_entry_becomes_due_once_and_at_its_time(
         limit in 1_usize..20,

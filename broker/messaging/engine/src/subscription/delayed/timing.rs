@@ -1,4 +1,5 @@
-//! When a subscription has to be polled for its delayed messages, and how many delivery times it keeps in memory.
+//! Timers for delayed messages, and limits on how many delayed entries a subscription keeps in
+//! memory.
 
 use vela_limiter::{Account, Kind};
 
@@ -8,18 +9,20 @@ use crate::context::Context;
 use crate::settings::Settings;
 use crate::time::Now;
 
-/// The wall clock may be set, so a timer for a delivery time runs at most this long, milliseconds.
+/// Maximum duration of a delivery timer in milliseconds, because the wall clock may be adjusted.
 const RECHECK_MS: u64 = 60_000;
-/// The sum of the limits of a core's subscriptions.
+/// Total number of in-memory delayed entries that the subscriptions of one core share.
 const CORE_ENTRIES: usize = 1 << 20;
-/// What each subscription may keep while there is memory.
+/// Minimum in-memory entry limit of each subscription while memory is available.
 const LEAST: usize = 256;
-/// The bounds of a subscription's share, once deliveries take more than their part of the memory.
+/// Lower and upper bounds on a subscription's entry limit once delivery state exceeds its share of
+/// memory.
 const SHARE_MIN: usize = 32;
 const SHARE_MAX: usize = 4096;
-/// Their part is one in this many of the working size.
+/// Delivery state may use `1 / MEMORY_PARTS` of the broker's working memory.
 const MEMORY_PARTS: u64 = 8;
-/// The same while memory [is short](is_short).
+/// Delivery state may use `1 / SHORT_PARTS` of the working memory while memory [is
+/// short](is_short).
 const SHORT_PARTS: u64 = 64;
 
 #[inline]
@@ -27,13 +30,15 @@ fn holds_little(account: &Account) -> bool {
     account.held(Kind::Deliveries) <= account.working_size() / SHORT_PARTS
 }
 
-/// Whether delayed entries have to give way: buffers have nearly nothing left to give, and refusals come next.
+/// Returns whether delayed entries must release memory: buffers can hardly shrink further, and the
+/// next step would be to reject clients.
 pub(crate) fn is_short(account: &Account) -> bool {
     let state = account.needed().saturating_sub(account.held(Kind::Buffers));
     !holds_little(account) && state + account.headroom() / 2 >= account.tight_mark()
 }
 
-/// The share of [`CORE_ENTRIES`] of one among so many subscriptions with delayed messages.
+/// Returns one subscription's share of [`CORE_ENTRIES`], given the number of subscriptions with
+/// delayed messages.
 pub(crate) fn limit(subscriptions: usize, settings: &Settings) -> usize {
     let share = CORE_ENTRIES / subscriptions.max(1);
     share
@@ -42,7 +47,8 @@ pub(crate) fn limit(subscriptions: usize, settings: &Settings) -> usize {
 }
 
 impl Delayed {
-    /// The rule for one pass of one among so many `subscriptions` with delayed messages.
+    /// Returns `rule` with its entry limit adjusted to the available memory. `subscriptions` is the
+    /// number of subscriptions with delayed messages.
     #[inline]
     pub(crate) fn within_memory(&self, rule: Rule, cx: &Context, subscriptions: usize) -> Rule {
         match holds_little(&cx.account) {
@@ -51,7 +57,8 @@ impl Delayed {
         }
     }
 
-    /// Beyond their part of the memory, queues halve with each pass until they have equal shares of it.
+    /// Lowers the entry limit while delivery state exceeds its share of memory. Queues halve with
+    /// each pass until they have equal shares.
     fn within_share(&self, rule: Rule, cx: &Context, subscriptions: usize) -> Rule {
         let (account, is_short) = (&cx.account, is_short(&cx.account));
         let share = |parts: u64| {
@@ -73,13 +80,14 @@ impl Delayed {
         }
     }
 
-    /// After a pass with this rule: whether another one would free memory once that [is short](is_short).
+    /// Returns whether, after a pass with `rule`, another pass could free memory if memory [becomes
+    /// short](is_short).
     #[inline]
     pub(crate) fn could_give_way(&self, rule: &Rule) -> bool {
         !self.is_empty() && !rule.is_short
     }
 
-    /// When the next messages may be due, monotonic milliseconds.
+    /// Returns when the next messages may be due, in monotonic milliseconds.
     #[inline]
     pub(crate) fn deadline(&self, rule: &Rule, now: Now) -> Option<u64> {
         let at = rule.check_time(self.active.as_ref()?.next_work(rule)?);

@@ -1,4 +1,4 @@
-//! When a delivery blocks its consumer or its subscription.
+//! Blocks a consumer or subscription that has reached its limit of unacknowledged messages.
 
 use crate::context::Context;
 use crate::keys::ConsumerKey;
@@ -6,7 +6,8 @@ use crate::subscription::dispatcher::Candidate;
 use crate::subscription::held_chunks::acknowledgeable;
 use crate::subscription::{Subscription, losses};
 
-/// A consumer has got an entry, and now holds `unacked` messages.
+/// Applies the unacked-message limits after a delivery that leaves the consumer with `unacked`
+/// unacknowledged messages.
 #[inline(always)]
 pub(super) fn block_if_reached(
     sub: &mut Subscription,

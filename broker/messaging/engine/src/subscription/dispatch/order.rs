@@ -7,8 +7,8 @@ use crate::compaction::View;
 use crate::subscription::selection;
 
 impl DispatchPass<'_, '_> {
-    /// The next entry to dispatch. First entries that were put aside and can be delivered now; then redelivered, due and queued
-    /// entries, in log order; then new entries.
+    /// Returns the next entry to dispatch: first parked entries that can be delivered now; then
+    /// redelivered, due and selector-queued entries, in log order; then new entries.
     #[inline(always)]
     pub(super) fn next<const SELECTS: bool>(&mut self) -> Option<(Position, Source)> {
         if let Some(position) = self.aside() {
@@ -58,7 +58,8 @@ impl DispatchPass<'_, '_> {
         Some((self.next_new()?, Source::New))
     }
 
-    /// The next entry that was never read. The cursor is consulted once for each run.
+    /// Returns the next entry that has never been read. The cursor is consulted only once per range
+    /// of consecutive unacknowledged entries.
     #[inline(always)]
     fn next_new(&mut self) -> Option<Position> {
         let read = self.sub.read;
@@ -108,7 +109,7 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// The first entry that was put aside and can be delivered now.
+    /// Returns the first entry that the dispatcher has parked and that can be delivered now.
     #[inline(always)]
     fn aside(&mut self) -> Option<Position> {
         loop {

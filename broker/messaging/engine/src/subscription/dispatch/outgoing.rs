@@ -1,4 +1,4 @@
-//! An entry in the form in which a consumer gets it.
+//! Prepares an entry for delivery to a consumer.
 
 use bytes::Bytes;
 use vela_codec::entry::Entry;
@@ -14,16 +14,17 @@ const CHECKSUM_VERSION: i32 = 11;
 /// An entry that goes to a consumer.
 pub(crate) struct Chosen {
     pub(crate) data: Bytes,
-    /// Messages in the stored entry, and in `data`.
+    /// The number of messages in the stored entry, and (`sent_count`) in `data`.
     pub(crate) count: u32,
     pub(crate) sent_count: u32,
     pub(crate) batch: bool,
-    /// What the delivery costs.
+    /// The permits that the delivery consumes.
     pub(crate) permits: Permits,
     pub(crate) ack_set: Vec<i64>,
 }
 
-/// How a MESSAGE tells an excerpt from the other parts of its entry.
+/// The message id and extra redelivery count of a MESSAGE. They distinguish an excerpt (a batch
+/// filtered by a selector) from other parts of the same entry.
 pub(crate) struct Label {
     pub(crate) id: Position,
     /// Added to the redelivery count of the entry.
@@ -37,7 +38,8 @@ impl Label {
     }
 }
 
-/// Makes an entry what this consumer is sent. Returns the bytes that its delivery counts.
+/// Adapts an entry to the consumer's protocol version. Returns the bytes to charge for its
+/// delivery.
 #[inline]
 pub(crate) fn prepare(consumer: &Consumer, data: &mut Bytes) -> usize {
     if consumer.version < CHECKSUM_VERSION {

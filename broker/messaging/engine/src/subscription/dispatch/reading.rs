@@ -41,7 +41,8 @@ impl DispatchPass<'_, '_> {
         }
     }
 
-    /// Topics that share a block should read it together, so each keeps only the memory for its own entries in it.
+    /// Waits for a storage read. Each topic keeps output memory only for its own entries in the
+    /// block, so that topics sharing the block can read it together.
     #[cold]
     fn await_read<T>(&mut self, position: Position) -> Option<T> {
         let (nothing, ledgers) = (self.wait(Unread::Miss), &self.log.state.ledgers);

@@ -1,5 +1,6 @@
-//! Batches with several holders, each of which has an excerpt. One holder is in the entry's page, and the others are listed
-//! separately, so that they cost nothing on subscriptions without selectors.
+//! Batches that are pending at several consumers, each of which received an excerpt (the messages
+//! matching its selector). One holder is recorded in the entry's page and the others are listed
+//! separately, so subscriptions without selectors pay nothing.
 
 use std::collections::btree_map::Entry;
 
@@ -37,7 +38,7 @@ impl PendingAcks {
         Some(self.shares.add(owner, first, bit, open.into()))
     }
 
-    /// [`Self::shrink`] for one of the entry's holders.
+    /// Like [`Self::shrink`], for one specific consumer among the entry's holders.
     pub(crate) fn shrink_of(
         &mut self,
         at: Position,
@@ -49,7 +50,7 @@ impl PendingAcks {
         self.shrink(at, open)
     }
 
-    /// Swaps a further holder of an entry with the holder in the page.
+    /// Makes `owner` the holder recorded in the entry's page, by swapping it with the current one.
     pub(super) fn move_to_page(&mut self, at: Position, owner: ConsumerKey) {
         let (first, bit) = locate(at);
         if let Some(further) = self
@@ -66,7 +67,8 @@ impl PendingAcks {
         }
     }
 
-    /// Puts a further holder in the place of each holder that was `removed` from a page.
+    /// For each entry `removed` from a page, moves one of its additional holders, if any, into the
+    /// page.
     #[cold]
     pub(super) fn refill_page(&mut self, first: Position, removed: Mask) {
         for at in positions_of(first, removed) {

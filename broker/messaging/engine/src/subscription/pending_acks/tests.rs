@@ -23,7 +23,7 @@ fn one_holder_each_and_sums_that_agree() {
     assert!(pending.admit(at(1), c(2), permits(3), 5, 0).is_some());
     assert_eq!(pending.unacked(), 13);
     assert_eq!(pending.shrink(at(0), 4).unwrap().1, 6);
-    // An older set that leaves more open changes nothing.
+    // A stale ack set with more unacknowledged messages changes nothing.
     assert_eq!(pending.shrink(at(0), 8).unwrap().1, 0);
     assert_eq!((pending.unacked_of(c(1)), pending.unacked_of(c(2))), (4, 3));
     pending.audit().unwrap();

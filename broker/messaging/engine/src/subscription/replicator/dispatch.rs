@@ -1,8 +1,10 @@
-//! Dispatch to the pump: in the order of the log, with markers, and whatever the delivery times say.
+//! Dispatch to the geo-replication sender (the pump): in log order, including markers, and ignoring
+//! delivery times.
 //!
-//! An entry that does not travel is never acknowledged by itself, so the cursor has no holes. The pump's next cumulative
-//! ACK covers it, and with nothing in flight the cursor follows the read position. That takes neither permits nor a
-//! pump, so a cluster that only receives has no backlog.
+//! An entry that is not replicated is never acknowledged individually, so the cursor has no holes.
+//! The pump's next cumulative ACK covers it, and with nothing in flight the cursor follows the read
+//! position. That needs neither permits nor a connected pump, so a cluster that only receives
+//! messages has no replication backlog.
 
 use std::ops::RangeInclusive;
 
@@ -22,10 +24,10 @@ use crate::subscription::permits::Permits;
 use crate::subscription::{Log, Subscription};
 use crate::time::Now;
 
-/// The types of markers that travel: those of replicated subscriptions (PIP-33).
+/// The marker types that are replicated: those of replicated subscriptions (PIP-33).
 const SUBSCRIPTION_MARKERS: RangeInclusive<i32> = 10..=13;
 
-/// What an entry's metadata says about sending it to one cluster.
+/// Whether an entry is replicated to a given cluster, according to its metadata.
 pub(crate) enum Verdict {
     Travels {
         messages: u32,
@@ -37,7 +39,8 @@ pub(crate) enum Verdict {
     Unreadable,
 }
 
-/// An entry that came from another cluster is never passed on, which is all that prevents loops.
+/// Decides whether an entry is replicated to `cluster`. An entry that came from another cluster is
+/// never forwarded; this rule alone prevents replication loops.
 pub(crate) fn judge(data: &[u8], cluster: &str) -> Verdict {
     let parsed = Entry::parse(data).ok();
     let Some((metadata, entry)) = parsed.and_then(|it| Some((it.metadata_view()?, it))) else {
@@ -67,12 +70,13 @@ pub(crate) struct Pass<'a> {
     /// Entries that were published before this time have outlived their TTL; milliseconds since the Unix epoch.
     pub(crate) expired_before_ms: u64,
     pub(crate) now: Now,
-    /// Damaged entries that it has skipped.
+    /// The number of damaged entries that the pass has skipped.
     pub(crate) unreadable: u32,
 }
 
 impl Pass<'_> {
-    /// Delivers what the pump has permits for, and reads on to the next entry that travels.
+    /// Delivers the entries that the replication sender has permits for, and reads ahead to the
+    /// next entry to replicate.
     pub(crate) fn run(mut self) -> Option<Dispatched> {
         let mut replicator = self.sub.replicator.take()?;
         let before = self.sub.mark_delete(self.log.state);
@@ -93,7 +97,7 @@ impl Pass<'_> {
         })
     }
 
-    /// True if there is more to do and only the turn is over.
+    /// Dispatches entries. Returns `true` if the pass yielded with work remaining.
     fn hand_out(&mut self, replicator: &mut Replicator) -> bool {
         let reader = self.sub.consumers.iter().next().map(|(key, _)| key);
         for done in 1..=TURN_ENTRIES {
@@ -108,7 +112,8 @@ impl Pass<'_> {
                 self.sub.read = through;
                 continue;
             }
-            // While the target is away, each publish would read the same old entry again.
+            // Without this check, every publish would reread the same old entry while the target
+            // cluster is unavailable.
             let is_known = matches!(replicator.ahead, Ahead::Entry(at, _) if at == position);
             if is_known && self.taker(reader).is_none() {
                 return false;
@@ -143,7 +148,7 @@ impl Pass<'_> {
         true
     }
 
-    /// Acknowledges what was read, unless some of that is in flight.
+    /// Advances the cursor to the read position if no entry is in flight.
     fn follow(&mut self, replicator: &Replicator) {
         if replicator.in_flight.is_empty() {
             self.sub.move_cursor(&mut self.log, self.sub.read);
@@ -156,12 +161,14 @@ impl Pass<'_> {
         next.filter(|next| *next <= self.log.confirmed)
     }
 
-    /// The pump's consumer, if its permits and the rate allow another entry.
+    /// Returns the replication sender's consumer, if its permits and the dispatch rate allow
+    /// another entry.
     fn taker(&mut self, reader: Option<ConsumerKey>) -> Option<ConsumerKey> {
         reader.filter(|key| self.sub.consumers[*key].available() && self.sub.within_budget())
     }
 
-    /// False if the entries are old, and those have had their share of this turn.
+    /// Returns `false` if the replicator is reading old entries and catch-up reads have used their
+    /// share of this event loop iteration.
     fn may_catch_up(&mut self) -> bool {
         let (commits, block) = (&mut *self.log.commits, self.sub.hint.block());
         block.is_some_and(|block| block + RECENT_BLOCKS > commits.log.committed())
@@ -188,7 +195,8 @@ impl Pass<'_> {
         None
     }
 
-    /// The number of messages and the publish time of an entry that is to be sent, and whether it is a marker.
+    /// Returns the message count, the publish time and whether the entry is a marker, or `None` if
+    /// the entry is not to be replicated.
     fn select(&mut self, at: Position, data: &[u8], cluster: &str) -> Option<(u32, u64, bool)> {
         match judge(data, cluster) {
             Verdict::Travels {
@@ -212,7 +220,8 @@ impl Pass<'_> {
             Verdict::Stays => {}
             Verdict::Unreadable => {
                 if let Content::Hidden(why) = content(data, Hashed::Nothing) {
-                    // No warning for an entry that `vela repair` or an admin call has discarded: those list it.
+                    // Do not warn about an entry that `vela repair` or an admin call has discarded:
+                    // both already report it.
                     why.report(self.cx, &self.log.state.name, &self.sub.name, at, true);
                     self.unreadable += u32::from(why.is_loss());
                 }
@@ -222,7 +231,8 @@ impl Pass<'_> {
     }
 
     fn send(&mut self, reader: ConsumerKey, position: Position, mut data: Bytes) {
-        // The pump's permits are bytes, so it has admitted the entry.
+        // The replication sender's permits are bytes and already bound its memory, so the entry
+        // skips the pool's admission check.
         let pump = &self.sub.consumers[reader];
         self.cx.output.add(pump.outlet, prepare(pump, &mut data));
         let (state, permits) = (&*self.log.state, Permits::of_bytes(&data));

@@ -1,4 +1,4 @@
-//! What a subscription has in addition if it is the replicator of its topic to another cluster.
+//! The additional state of a subscription that replicates its topic to another cluster.
 
 pub(crate) mod dispatch;
 pub(crate) mod target;
@@ -14,24 +14,25 @@ use crate::admin::replication::{OutboundStats, ReplicatorState};
 use crate::meter::Meter;
 use crate::time::Now;
 
-/// Bytes of the text in a report that are kept. The rest is cut off.
+/// Maximum length in bytes of the text in a replicator's status report. Longer text is truncated.
 const REPORT_TEXT_MAX: usize = 512;
-/// Publish times that are kept of the entries in flight. Further entries count as old as the last of them.
+/// Maximum number of publish times tracked for in-flight entries. Further entries are treated as
+/// having the last tracked time.
 const SPANS_MAX: usize = 16;
-/// The least difference between two of those times, milliseconds.
+/// Minimum difference between two tracked publish times, in milliseconds.
 const SPAN_MS: u64 = 500;
 
-/// Entries that were delivered to the pump one after the other.
+/// Consecutive entries that were handed to the replication sender and are not confirmed yet.
 struct Span {
-    /// The publish time of the first.
+    /// The publish time of the first entry.
     published_ms: u64,
     last: Position,
 }
 
-/// What follows the read position.
+/// The replicator's knowledge of the entries after its read position.
 #[derive(Copy, Clone, PartialEq, Eq)]
 enum Ahead {
-    /// Entries may, but they have not been read.
+    /// There may be further entries, but they have not been read yet.
     Unknown,
     Nothing,
     /// An entry that is to be sent, with its publish time.
@@ -40,13 +41,16 @@ enum Ahead {
 
 pub(crate) struct Replicator {
     pub(crate) cluster: Arc<str>,
-    /// Whether the topic's list names the cluster. If not, nothing is sent, and the replicator is about to be deleted.
+    /// Whether the cluster is in the topic's list of replication clusters. If not, nothing is sent
+    /// and the replicator is about to be deleted.
     pub(crate) is_listed: bool,
     pub(crate) has_timer: bool,
     pub(crate) target: target::Target,
-    /// It was just created, and the pump has not reported on it.
+    /// Whether the replicator was just created and the replication sender has not reported its
+    /// status yet.
     is_new: bool,
-    /// The pump's last report, and since when on the wall clock the replicator is connected or waits.
+    /// The last status reported by the replication sender, and the wall-clock time since which it
+    /// has been connected or waiting.
     state: Option<(ReplicatorState, u64)>,
     ahead: Ahead,
     in_flight: VecDeque<Span>,
@@ -55,7 +59,7 @@ pub(crate) struct Replicator {
 }
 
 impl Replicator {
-    /// The replicator of a stored cursor.
+    /// Creates the replicator for a cursor that was loaded from storage.
     pub(crate) fn loaded(cluster: &str) -> Box<Self> {
         Box::new(Replicator {
             cluster: cluster.into(),
@@ -71,24 +75,26 @@ impl Replicator {
         })
     }
 
-    /// The replicator for a cluster that a list has begun to name.
+    /// Creates the replicator for a cluster that was just added to the topic's replication
+    /// clusters.
     pub(crate) fn created(cluster: &str) -> Box<Self> {
         let mut this = Self::loaded(cluster);
         (this.is_listed, this.is_new) = (true, true);
         this
     }
 
-    /// The pump's last report, and since when on the wall clock the replicator is connected or waits.
+    /// Returns the last status reported by the replication sender, and the wall-clock time since
+    /// which it has been connected or waiting.
     pub(crate) fn state(&self) -> Option<&(ReplicatorState, u64)> {
         self.state.as_ref()
     }
 
-    /// Has it connect as a new one does.
+    /// Makes the replicator connect to its target even without a backlog, like a new replicator.
     pub(crate) fn renew(&mut self) {
         self.is_new = true;
     }
 
-    /// Takes a report of the pump.
+    /// Records a status report from the replication sender.
     pub(crate) fn report(&mut self, mut state: ReplicatorState, wall_ms: u64) {
         let (ReplicatorState::Connected { address: text } | ReplicatorState::Waiting { text, .. }) =
             &mut state;
@@ -105,7 +111,8 @@ impl Replicator {
         (self.state, self.is_new) = (Some((state, since_ms)), false);
     }
 
-    /// Forgets a wait for an entry that was skipped or has expired. True if there was one.
+    /// Clears a waiting status whose entry has since been skipped or has expired. Returns `true` if
+    /// the status was cleared.
     pub(crate) fn end_needless_wait(&mut self, acks: &AckState) -> bool {
         let ended = self.state.take_if(|(state, _)| match state {
             ReplicatorState::Waiting { entry, .. } => entry.is_some_and(|at| acks.is_acked(at)),
@@ -122,32 +129,35 @@ impl Replicator {
         }
     }
 
-    /// Whether the target's backlog quota refuses it. The pump's text begins with the name of the target's error.
+    /// Returns whether the target's backlog quota is blocking replication. The status text starts
+    /// with the name of the target's error.
     pub(crate) fn waits_for_quota(&self) -> bool {
         matches!(self.state(), Some((ReplicatorState::Waiting { text, .. }, _))
             if text.starts_with("ProducerBlockedQuotaExceeded"))
     }
 
-    /// Whether the pump has something to do. A new replicator connects without an entry, so that the target gets the
-    /// topic and a wrong setup shows at once. One that waits goes on trying, or its report would stay for good.
+    /// Returns whether the replication sender has work to do. A new replicator connects even
+    /// without entries, so that the topic is created on the target and misconfiguration shows
+    /// immediately. A waiting replicator keeps retrying, or its error status would never clear.
     pub(crate) fn has_work(&self) -> bool {
         self.is_new
             || matches!(self.ahead, Ahead::Entry(..))
             || matches!(self.state, Some((ReplicatorState::Waiting { .. }, _)))
     }
 
-    /// Whether it has yet to read if it has work.
+    /// Returns whether the replicator must still read the log to find out if it has entries to
+    /// send.
     pub(crate) fn is_searching(&self) -> bool {
         self.is_listed && self.ahead == Ahead::Unknown
     }
 
-    /// Counts what is delivered to the pump.
+    /// Counts messages and bytes handed to the replication sender.
     pub(crate) fn count(&mut self, messages: u32, bytes: usize, now: Now) {
         self.messages.add(messages.into(), now.ms);
         self.bytes.add(bytes as u64, now.ms);
     }
 
-    /// Reading restarts at the cursor.
+    /// Resets the state so that reading restarts at the cursor.
     pub(super) fn rewind(&mut self) {
         (self.ahead, self.in_flight) = (Ahead::Unknown, VecDeque::new());
     }
@@ -172,7 +182,7 @@ impl Replicator {
     }
 }
 
-/// The target and the statistics of a subscription that is a replicator.
+/// Returns the target cluster and the replication statistics, if the subscription is a replicator.
 pub(crate) fn stats(
     sub: &mut Subscription,
     state: &TopicState,

@@ -1,40 +1,47 @@
-//! What a replicator knows of the topic on its target.
+//! A replicator's knowledge of the topic on its target cluster.
 
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 
 use crate::admin::replication::Greeting;
 
-/// Entries that the target has confirmed, and does not have any more.
+/// A range of entries that the target cluster had confirmed but has since lost.
 #[derive(Copy, Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(crate) struct Gap {
     pub(crate) after: Position,
     pub(crate) through: Position,
-    /// When it was found, on the wall clock.
+    /// The wall-clock time at which the gap was detected.
     pub(crate) since_ms: u64,
 }
 
-/// The names of the fields are stored.
+/// The known state of the topic on the target cluster. The field names are part of the stored
+/// format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Target {
-    /// Whether it takes acknowledgments by their origins; `None` until it has said so.
+    /// Whether the target accepts acknowledgments addressed by the entries' origin cluster and
+    /// position; `None` until the target has reported that.
     pub(crate) takes_acks: Option<bool>,
     created_ms: Option<u64>,
-    /// It has confirmed this message, and perhaps later ones.
+    /// The latest message known to be confirmed by the target, which may have confirmed later ones
+    /// too.
     confirmed: Option<Position>,
     pub(crate) gap: Option<Gap>,
-    /// Since its last loss it has confirmed the entries after the first position, at least up to the second. Filling the gap leaves them out.
+    /// The range (exclusive start, inclusive end) that the target has confirmed since it last lost
+    /// data. These entries are skipped when the gap is resent.
     pub(crate) intact: Option<(Position, Position)>,
-    /// It may have lost its own messages, whose copies here end at this position; and since when that is known.
+    /// Set if the target may have lost messages that were published there: the position of their
+    /// last local copy, and the time at which this was detected.
     pub(crate) unreturned: Option<(Position, u64)>,
-    /// `confirmed` when the pump's reader began. Later receipts may overtake the report of a greeting.
+    /// The value of `confirmed` when the replication sender started reading. Later receipts may
+    /// arrive before the target's handshake (greeting) is reported.
     #[serde(skip)]
     confirmed_before: Option<Position>,
-    /// An early and the last of the messages in flight.
+    /// The positions of one early in-flight message and of the last in-flight message.
     #[serde(skip)]
     in_flight: [Option<Position>; 2],
-    /// Since when `confirmed` is ahead of the log, in monotonic milliseconds.
+    /// The time since which `confirmed` has been newer than its stored value, in monotonic
+    /// milliseconds.
     #[serde(skip)]
     pub(crate) unstored_since: Option<u64>,
 }
@@ -48,7 +55,7 @@ impl Target {
         self.in_flight = [self.in_flight[0].or(Some(at)), Some(at)];
     }
 
-    /// The target has confirmed all that was sent up to a position.
+    /// Records that the target has confirmed everything sent up to `through`.
     pub(crate) fn confirm(&mut self, through: Position, now_ms: u64) {
         let confirmed = self
             .in_flight
@@ -56,20 +63,23 @@ impl Target {
             .filter_map(|it| it.take_if(|at| *at <= through))
             .max();
         if confirmed > self.confirmed && self.created_ms.is_some() {
-            // The first one is due at once: without it, a crash would hide that a rebuilt target has lost anything.
+            // Store the first confirmation immediately. Otherwise a crash would hide that a rebuilt
+            // target has lost data.
             self.unstored_since
                 .get_or_insert(self.confirmed.map_or(0, |_| now_ms));
             self.confirmed = confirmed;
         }
     }
 
-    /// Whether the greeting is of another topic than the last one.
+    /// Returns whether the target's handshake (greeting) shows that its topic was recreated since
+    /// the last handshake.
     pub(crate) fn is_replaced(&self, greeting: Greeting) -> bool {
         self.created_ms
             .is_some_and(|it| Some(it) != greeting.created_ms)
     }
 
-    /// Compares what the target has with what it has confirmed. True if it may lack what it was told of subscriptions.
+    /// Compares the state in the target's handshake with what the target had confirmed. Returns
+    /// `true` if the target may have lost replicated subscription state.
     pub(crate) fn greet(&mut self, greeting: Greeting, wall_ms: u64) -> bool {
         let is_vela = greeting.created_ms.is_some();
         let lost = self

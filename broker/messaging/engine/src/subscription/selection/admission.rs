@@ -1,4 +1,4 @@
-//! The filters that a SUBSCRIBE or an admin call brings.
+//! Validates and applies the message filters set by a SUBSCRIBE command or an admin call.
 
 use vela_log::TopicState;
 use vela_selector::Filter;
@@ -10,7 +10,8 @@ use crate::message::OpenConsumer;
 use crate::settings::Settings;
 use crate::subscription::Subscription;
 
-/// Different selectors among the consumers of a subscription. A consumer with a further one is refused.
+/// Maximum number of distinct message selectors among a subscription's consumers. A consumer with
+/// an additional one is rejected.
 const GROUPS_MAX: usize = 256;
 
 const COMPACTED: &str =
@@ -28,7 +29,8 @@ fn read(properties: &[(String, String)], settings: &Settings) -> Result<Filter, 
 }
 
 impl Filters {
-    /// `sub` is `None` if the consumer creates it.
+    /// Parses and validates the filters of a SUBSCRIBE. `sub` is `None` if the consumer creates the
+    /// subscription.
     pub(crate) fn check(
         sub: Option<&Subscription>,
         state: &TopicState,
@@ -77,7 +79,7 @@ impl Filters {
         self.own.bytes() + self.consumer.bytes()
     }
 
-    /// The consumer has joined.
+    /// Applies the filters after the consumer has joined.
     pub(crate) fn apply(
         self,
         sub: &mut Subscription,
@@ -103,17 +105,17 @@ fn note_ignored(sub: &mut Subscription, state: &TopicState) {
     }
 }
 
-/// The subscription gets its first selector.
+/// Sets up the selector state when the subscription gets its first message selector.
 fn begin(sub: &mut Subscription, own: Filter, settings: &Settings) {
     let selection = sub.selection.insert(Box::new(Selection::new(own)));
     for key in Vec::from_iter(sub.consumers.iter().map(|it| it.0)) {
         let consumer = &mut sub.consumers[key];
-        // Its SUBSCRIBE has passed the same parser.
+        // Parsing cannot fail: the same parser accepted this consumer's SUBSCRIBE.
         consumer.group = selection.join(read(&consumer.metadata, settings).unwrap_or_default());
     }
 }
 
-/// Applies the filter in the new properties of a subscription, unless that is refused.
+/// Applies the filter in a subscription's new properties, or returns why it is rejected.
 pub(crate) fn change(
     sub: &mut Subscription,
     state: &TopicState,

@@ -1,4 +1,5 @@
-//! The dispatch of one entry on a subscription with selectors: who gets which of its messages, and what becomes of the rest.
+//! Dispatches one entry on a subscription with message selectors: decides which consumer gets which
+//! messages, and what happens to the rest.
 
 use vela_codec::headers::excerpt;
 use vela_log::{Position, TopicState};
@@ -16,14 +17,16 @@ use crate::subscription::dispatch::{Chosen, Label};
 use crate::subscription::dispatcher::{Candidate, Choice, Dispatcher};
 use crate::subscription::permits::Permits;
 
-/// The consumers and transactions that have a part of a batch already. Only a Shared subscription has any.
+/// The consumers and transactions that already hold part of a batch. Always empty except on Shared
+/// subscriptions.
 #[derive(Default)]
 pub(crate) struct Claims {
-    /// Sorted, as are the groups.
+    /// The consumers that hold part of the batch. This list and `groups` are sorted.
     holders: Vec<ConsumerKey>,
-    /// The holders' groups, which get no second part of the batch.
+    /// The selector groups of the holders. These groups get no second part of the batch.
     groups: Vec<FilterKey>,
-    /// No further excerpt includes these messages, so that its acknowledgment cannot take them.
+    /// The messages that are already claimed. Later excerpts of the batch omit them, so that
+    /// acknowledging such an excerpt cannot acknowledge them.
     messages: Mask,
 }
 
@@ -73,7 +76,7 @@ impl Claims {
     }
 }
 
-/// [`Selection::choose`] for a stored entry.
+/// Calls [`Selection::choose`] for an entry of a persistent topic.
 #[inline(never)]
 pub(crate) fn choose(
     sub: &mut Subscription,
@@ -94,7 +97,8 @@ pub(crate) fn choose(
 }
 
 impl Selection {
-    /// Chooses a consumer, and reduces the entry to what that one gets. `None` if no ready consumer selects any of it.
+    /// Chooses a consumer and reduces the entry to the messages that it gets. Returns `None` if no
+    /// ready consumer's selector matches any message.
     #[inline(never)]
     pub(crate) fn choose(
         &mut self,
@@ -149,7 +153,8 @@ impl Selection {
                 &batch,
                 mask.bits(),
             ));
-            // Only a batch that claims to be a chunk comes to a consumer that selects none of it.
+            // A batch reaches a consumer whose selector matches none of its messages only if the
+            // batch claims to be a chunk.
             self.is_judged = made.is_some();
             let Some((permits, data)) = made else {
                 return (!self.claims.is_held()).then_some(choice);
@@ -166,7 +171,8 @@ impl Selection {
         Some(choice)
     }
 
-    /// The messages of the judged entry that this consumer gets, if it gets an excerpt.
+    /// Returns the messages of the last evaluated entry that this consumer gets, or `None` if it
+    /// gets all or none of them.
     fn excerpt_for(&self, consumer: &Consumer) -> Option<Mask> {
         let mut mask = self.judge.matches(consumer.group).clone();
         if !self.cuts_for(consumer) {
@@ -176,7 +182,8 @@ impl Selection {
         (!mask.is_all() && mask.len() > 0).then_some(mask)
     }
 
-    /// The entry goes to the consumer that was chosen. The rest of it is queued for other consumers.
+    /// Records that the entry was sent to the chosen consumer, and queues its remaining messages
+    /// for other consumers.
     #[inline(never)]
     pub(crate) fn sent(
         &mut self,
@@ -201,7 +208,8 @@ impl Selection {
         let rejection = self.rejection();
         self.open.remove(&mask);
         let has_rest = divides && self.open.common(self.judge.kept().words()) > 0;
-        // Messages of a batch with several parts are rejected when the last holder is done.
+        // If a batch is split among consumers, its filtered-out messages are acknowledged only when
+        // the last holder is done.
         let rejection = rejection.filter(|_| !has_rest && !self.claims.is_held());
         self.keep_excerpt(id, key, consumer, mask, rejection);
         if has_rest {
@@ -242,14 +250,16 @@ impl Selection {
         self.unopened += u64::from(!self.is_judged && self.judge.selects());
     }
 
-    /// The ack set that takes the open messages that are not kept, and their number.
+    /// Returns the ack set that acknowledges the unacknowledged messages that the filters reject,
+    /// and the number of those messages.
     fn rejection(&self) -> Option<(Vec<i64>, u32)> {
         let count = self.open.len() - self.open.common(self.judge.kept().words());
         (count > 0).then(|| (self.open.rejecting(self.judge.kept()), count))
     }
 
-    /// No consumer was chosen. Exclusive and Failover find the kept messages again when they rewind for their next consumer.
-    /// An entry with holders is dispatched again whenever one of them is done.
+    /// Handles an entry for which no consumer was chosen. Exclusive and Failover subscriptions find
+    /// its retained messages again when they rewind for the next consumer. An entry that is pending
+    /// at consumers is dispatched again whenever one of them is done.
     #[inline(never)]
     pub(crate) fn pass(
         &mut self,
@@ -284,13 +294,15 @@ impl Selection {
         }
     }
 
-    /// [`Self::sent`] on a non-persistent topic. Returns the ack set of what is left for other consumers.
+    /// Like [`Self::sent`], for a non-persistent topic. Returns the ack set of the messages that
+    /// are left for other consumers.
     pub(crate) fn sent_once(&mut self, permits: Permits) -> Option<Vec<i64>> {
         self.count_sent(permits);
         Some(self.open.without(&self.cut.take()?))
     }
 
-    /// [`Self::pass`] on a non-persistent topic. Returns how many of the `open` messages a consumer has missed.
+    /// Like [`Self::pass`], for a non-persistent topic. Returns how many of the `open` messages
+    /// were dropped although a consumer wanted them.
     pub(crate) fn missed(&mut self, open: u32) -> u32 {
         let missed = if self.is_judged {
             self.judge.wanted(&self.open)

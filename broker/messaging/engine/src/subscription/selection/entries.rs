@@ -1,4 +1,5 @@
-//! A set of positions from which any can be removed. Consecutive ones take under a byte each.
+//! A set of positions that supports removing any element. Consecutive positions take less than a
+//! byte each.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +7,7 @@ use vela_log::Position;
 
 use crate::subscription::leftovers::Leftovers;
 
-/// The memory of a page in a tree that is half full.
+/// Approximate bytes for one page in a half-full B-tree.
 const PAGE_BYTES: usize = 56;
 
 #[derive(Default, Debug)]
@@ -40,7 +41,7 @@ impl Entries {
         *bits |= bit;
     }
 
-    /// False if the set did not have it.
+    /// Removes a position. Returns `false` if it was not in the set.
     pub(super) fn remove(&mut self, at: Position) -> bool {
         let (page, bit) = locate(at);
         self.remove_bits(page, bit) > 0
@@ -59,7 +60,8 @@ impl Entries {
         count
     }
 
-    /// The pages with entries up to `last`, and the bits of those.
+    /// Returns the pages that contain positions up to `last`, each with the bits of those
+    /// positions.
     fn through(&self, last: Position) -> impl Iterator<Item = (Position, u64)> {
         let (end, bit) = locate(last);
         let pages = self.pages.range(..=end).map(move |(page, bits)| {

@@ -1,8 +1,10 @@
-//! Acknowledgments of *excerpts*: batches that have only the messages of an entry that a consumer selects.
+//! Acknowledgments of *excerpts*: batches reduced to the messages that match a consumer's selector.
 //!
-//! An excerpt has all matches, acknowledged or not. So its batch indexes depend only on the entry and the filters, and an
-//! acknowledgment that comes after a reconnect or a restart can still be mapped. The exception is an excerpt without the matches
-//! that other consumers hold. Its id differs, and a late acknowledgment of it is refused.
+//! An excerpt contains all matching messages, acknowledged or not. Its batch indexes therefore
+//! depend only on the entry and the filters, and an acknowledgment that arrives after a reconnect
+//! or a restart can still be mapped to the stored entry. The exception is an excerpt that omits
+//! matches held by other consumers: it has a different message id, and a late acknowledgment of it
+//! is rejected.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +20,10 @@ use crate::subscription::content::{Content, Hashed, content};
 use crate::subscription::leftovers::Leftovers;
 use crate::subscription::{Log, Subscription};
 
-/// The memory of an excerpt and its pending ack, without the words of its sets.
+/// Approximate bytes for one batch excerpt and its pending ack, excluding their bit sets.
 const EXCERPT_BYTES: usize = 320;
-/// The work that one ACK may spend on examining entries again. Further ids of that kind are refused.
+/// Work budget that one ACK may spend on re-evaluating selectors on entries. Further ids that need
+/// re-evaluation are rejected.
 const ACK_WORK: usize = 16 * POLL_WORK;
 
 const UNKNOWN: Refusal = (
@@ -30,19 +33,23 @@ const UNKNOWN: Refusal = (
 
 pub(super) struct Excerpt {
     pub(super) consumer: ConsumerKey,
-    /// Tells the consumer from a later one with the same key.
+    /// The consumer's arrival number, which distinguishes it from a later consumer that reuses its
+    /// handle.
     pub(super) arrival: u64,
-    /// The message id that the consumer has got.
+    /// The message id under which the excerpt was delivered.
     pub(super) id: Position,
     pub(super) mask: Mask,
-    /// The entry keeps further messages for other consumers.
+    /// Whether the entry has further messages that are retained for other consumers.
     pub(super) is_shared: bool,
-    /// The ack set that takes the rejected messages of the entry, and their number. It waits for the consumer's first acknowledgment:
-    /// a client without batch index acknowledgment could not finish a batch in which a wider selector finds acknowledged messages.
+    /// The ack set that acknowledges the entry's filtered-out messages, and their number. It is
+    /// applied only with the consumer's first acknowledgment: a client without batch index
+    /// acknowledgment could not complete a batch in which a broader selector finds acknowledged
+    /// messages.
     pub(super) rejection: Option<(Vec<i64>, u32)>,
 }
 
-/// The excerpts that consumers hold, or have given back since their entry was last delivered.
+/// The batch excerpts that are pending at consumers, or were requeued since their entry was last
+/// delivered.
 #[derive(Default)]
 pub(super) struct Excerpts {
     all: BTreeMap<Position, Vec<Excerpt>>,
@@ -109,7 +116,7 @@ impl Excerpts {
     }
 }
 
-/// Maps the ids of one ACK to the stored entries.
+/// Translates the message ids of one ACK from batch excerpts to the stored entries.
 pub(crate) struct Mapping<'a, 'l> {
     sub: &'a mut Subscription,
     cx: &'a Context,
@@ -134,7 +141,7 @@ impl<'a, 'l> Mapping<'a, 'l> {
         }
     }
 
-    /// Removes the ids that cannot be mapped.
+    /// Translates the ids of a non-transactional ACK, and removes those that cannot be translated.
     #[inline(never)]
     pub(crate) fn plain(mut self, ids: &mut Vec<AckedId>) -> Option<Refusal> {
         let count = ids.len();
@@ -142,7 +149,8 @@ impl<'a, 'l> Mapping<'a, 'l> {
         (ids.len() < count).then_some(UNKNOWN)
     }
 
-    /// Each id has the size of its batch, or 0.
+    /// Translates the ids of a transactional ACK. Each id comes with its batch size, or 0 if
+    /// unknown.
     pub(crate) fn transactional(mut self, ids: &mut [(AckedId, u32)]) -> Result<(), Refusal> {
         let mapped = ids.iter_mut().try_for_each(|(id, size)| self.map(id, size));
         mapped.ok_or((ServerError::TransactionConflict, UNKNOWN.1))
@@ -166,7 +174,8 @@ impl<'a, 'l> Mapping<'a, 'l> {
                 .is_some_and(|it| it.passed.contains(at))
             && let Some(open) = sub.acks(state).ack_set(at)
         {
-            // The consumer acknowledges its part once more, and that must not take the rest.
+            // The consumer is acknowledging its part again, which must not acknowledge the rest of
+            // the batch.
             (id.ack_set, *size) = (open.to_vec(), 0);
             self.work += open.len() / 16;
             return (self.work < ACK_WORK).then_some(());

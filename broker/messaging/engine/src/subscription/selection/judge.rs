@@ -11,10 +11,10 @@ use crate::keys::{FilterKey, Table};
 use crate::settings::Settings;
 use crate::subscription::ack::MAX_WORDS;
 
-/// Steps of selectors that count as the work of dispatching one entry.
+/// Number of selector evaluation steps that count as much work as dispatching one entry.
 const STEPS_OF_AN_ENTRY: usize = 32;
 
-/// The consumers with equal filters.
+/// A group of consumers that have the same filter.
 #[derive(Default)]
 struct Group {
     filter: Filter,
@@ -22,12 +22,13 @@ struct Group {
     matches: Mask,
 }
 
-/// The filters, and their verdicts on the last entry.
+/// The message filters of a subscription and its consumers, and their results for the last
+/// evaluated entry.
 #[derive(Default)]
 pub(super) struct Judge {
     own: Filter,
     groups: Table<FilterKey, Group>,
-    /// The messages that a group matches, or that stay for a later consumer.
+    /// The messages that a consumer group matches, or that are retained for a future consumer.
     kept: Mask,
 }
 
@@ -69,7 +70,7 @@ impl Judge {
         self.groups[group].consumers == 0 && self.groups.remove(group).is_some()
     }
 
-    /// Whether a group gets excerpts of batches.
+    /// Returns whether a group receives batches reduced to its matching messages (excerpts).
     pub(super) fn cuts(&self, group: FilterKey) -> bool {
         let filter = &self.groups[group].filter;
         !filter.is_jms() && (filter.selects() || self.own.selects())
@@ -116,8 +117,9 @@ impl Judge {
         self.own.bytes() + groups.sum::<usize>() + self.groups.len() * size_of::<Group>()
     }
 
-    /// Judges an entry for all groups, or `only` one, and adds to the turn's `work`. Returns the unpacked batch, which is
-    /// empty for a single message. `None` if the entry cannot be opened, or takes too many steps.
+    /// Evaluates the filters of all groups, or of `only` one, on an entry, and adds the cost to
+    /// `work`. Returns the unpacked batch, which is empty for a non-batched message, or `None` if
+    /// the entry cannot be unpacked or evaluation takes too many steps.
     pub(super) fn examine<'a>(
         &mut self,
         data: &'a [u8],
@@ -132,7 +134,7 @@ impl Judge {
         self.groups
             .iter_mut()
             .for_each(|it| it.1.matches.clear(size));
-        // An excerpt is not compressed, and has to fit into a frame.
+        // A filtered batch is sent uncompressed, so it must fit into a frame.
         let room = (settings.max_message_size as usize).saturating_sub(entry.metadata?.len());
         let payload = match batch {
             Some(_) => entry.unpack_batch(room)?.0,

@@ -1,4 +1,4 @@
-//! Sets of the messages in one entry, laid out as ack sets.
+//! Bit sets of the messages in one entry, with the same layout as ack sets.
 
 use vela_log::Position;
 
@@ -7,7 +7,7 @@ use crate::murmur::murmur3;
 #[derive(Clone, Default, Debug)]
 pub(super) struct Mask {
     words: Vec<i64>,
-    /// The messages in the entry. No bit beyond them is set.
+    /// The number of messages in the entry. No bit at or above this index is set.
     size: u32,
 }
 
@@ -18,14 +18,15 @@ fn has(words: &[i64], index: u32) -> bool {
 }
 
 impl Mask {
-    /// Makes it the empty set of an entry with so many messages.
+    /// Resets the mask to the empty set for an entry of `size` messages.
     pub(super) fn clear(&mut self, size: u32) {
         self.words.clear();
         self.words.resize(size.div_ceil(64) as usize, 0);
         self.size = size;
     }
 
-    /// Makes it the messages that the ack set of a delivery leaves open: all, if that is empty.
+    /// Sets the mask to the messages that a delivery's `ack_set` leaves unacknowledged, or to all
+    /// messages if `ack_set` is empty.
     pub(super) fn open(&mut self, size: u32, ack_set: &[i64]) {
         self.clear(size);
         (0..size)
@@ -33,14 +34,14 @@ impl Mask {
             .for_each(|it| self.insert(it));
     }
 
-    /// [`Self::open`] as a new set.
+    /// Like [`Self::open`], but returns a new mask.
     pub(super) fn left_by(size: u32, ack_set: &[i64]) -> Self {
         let mut mask = Mask::default();
         mask.open(size, ack_set);
         mask
     }
 
-    /// The messages that an acknowledgment with this ack set takes.
+    /// Returns the messages that an ACK with this ack set acknowledges.
     pub(super) fn taken_by(size: u32, ack_set: &[i64]) -> Self {
         Mask::of(size, (0..size).map(|it| !has(ack_set, it)))
     }
@@ -67,7 +68,7 @@ impl Mask {
         self.len() == self.size
     }
 
-    /// The number of its messages that the other set has too.
+    /// Returns the number of messages that are in both this mask and `other`.
     pub(super) fn common(&self, other: &[i64]) -> u32 {
         self.words
             .iter()
@@ -98,8 +99,9 @@ impl Mask {
             .for_each(|(a, b)| *a |= b);
     }
 
-    /// The message id of an excerpt of these messages. Applications may store it, so the hash must not change.
-    /// The hash 0 stands for the [whole entry](super::ordered_ids).
+    /// Returns the message id for an excerpt (filtered batch) of these messages. Applications may
+    /// store the id, so the hash function must not change. The hash 0 stands for the [whole
+    /// entry](super::ordered_ids).
     pub(super) fn excerpt_id(&self, at: Position) -> Position {
         at.of_excerpt(
             1 | murmur3(&Vec::from_iter(
@@ -122,7 +124,8 @@ impl Mask {
         mask
     }
 
-    /// The ack set with which an excerpt of these messages is delivered.
+    /// Converts the entry's unacknowledged messages, `open`, into the ack set of a batch that
+    /// contains only this mask's messages.
     pub(super) fn narrow(&self, open: &Mask) -> Vec<i64> {
         let set = Mask::of(
             self.len(),
@@ -134,7 +137,8 @@ impl Mask {
         if set.is_all() { Vec::new() } else { set.words }
     }
 
-    /// What an acknowledgment of that excerpt leaves open of the entry.
+    /// Converts an ack set for a batch of only this mask's messages into an ack set for the whole
+    /// stored entry.
     pub(super) fn widen(&self, ack_set: &[i64]) -> Vec<i64> {
         let mut left = (0..).map(|it| has(ack_set, it));
         Mask::of(
@@ -145,7 +149,7 @@ impl Mask {
         .words
     }
 
-    /// The ack set that acknowledges those of these messages that are not `kept`.
+    /// Returns the ack set that acknowledges this mask's messages that are not in `kept`.
     pub(super) fn rejecting(&self, kept: &Mask) -> Vec<i64> {
         if self.is_all() && kept.len() == 0 {
             return Vec::new();

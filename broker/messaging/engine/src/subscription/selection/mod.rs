@@ -1,8 +1,10 @@
-//! Selectors: which consumer gets which messages of an entry.
+//! Message selectors: which consumer gets which messages of an entry.
 //!
-//! A message that fails the subscription's filter is *rejected*, which acknowledges it. So is one that all consumers fail
-//! and want dropped. Any other is *kept* until a consumer selects it. On a Shared subscription the parts of a batch
-//! are with their consumers at the same time, and each message has one holder.
+//! A message that fails the subscription's filter is *rejected*, which acknowledges it. A message
+//! is also rejected if it fails all consumers' filters and all of them ask for non-matching
+//! messages to be dropped. Any other message is *kept* until a consumer selects it. On a Shared
+//! subscription, different parts of a batch can be pending at different consumers at once, but each
+//! message is pending at only one.
 
 pub(crate) mod admission;
 pub(crate) mod choice;
@@ -41,12 +43,13 @@ use crate::context::Context;
 use crate::keys::{ConsumerKey, FilterKey};
 use crate::message::AckedId;
 
-/// Pending messages from which the queue waits too, while the subscription is paused for lack of memory.
+/// Number of unacknowledged messages from which the selector queue also stops while the
+/// subscription is paused for lack of memory.
 const PAUSED_PENDING: u64 = 1024;
-/// Bytes of [`Retries`] that a subscription takes although it gets no more memory.
+/// Bytes of [`Retries`] that a subscription may use even when it gets no more memory.
 const ASSURED_RETRY_BYTES: usize = 32 << 10;
 
-/// The ids that acknowledge rejected messages, and the number of those.
+/// The message ids that acknowledge filtered-out messages, and the number of those messages.
 #[derive(Default)]
 pub(crate) struct Rejected {
     pub(crate) ids: Vec<AckedId>,
@@ -66,26 +69,30 @@ impl Rejected {
 #[derive(Default)]
 pub(crate) struct Selection {
     judge: Judge,
-    /// The messages of the entry that is being dispatched that are neither acknowledged nor held.
+    /// The messages of the entry being dispatched that are neither acknowledged nor pending at a
+    /// consumer.
     open: Mask,
-    /// The messages of that entry that the chosen consumer gets, if it gets an excerpt.
+    /// The messages of the current entry that the chosen consumer gets, if it gets only part of the
+    /// batch.
     cut: Option<Mask>,
     claims: Claims,
-    /// The verdicts of the judge are about that entry.
+    /// Whether the filter results in `judge` refer to the entry being dispatched.
     is_judged: bool,
     queue: Queue,
     excerpts: Excerpts,
-    /// Exclusive and Failover: the entries that have nothing more for the active consumer.
+    /// On Exclusive and Failover subscriptions: the entries that have no more messages for the
+    /// active consumer.
     passed: Entries,
     retries: Retries,
-    /// The topic acknowledges these after the dispatch pass, or after the ACK.
+    /// Filtered-out messages, which the topic acknowledges after the current dispatch pass or ACK.
     rejected: Rejected,
     counts: FilterCounts,
-    /// Entries that were delivered because they could not be judged.
+    /// The number of entries delivered unfiltered because the filters could not be evaluated on
+    /// them.
     unopened: u64,
 }
 
-/// The one consumer whose filter counts, on Exclusive and Failover.
+/// Returns the active consumer of an Exclusive or Failover subscription; only its filter applies.
 fn active(dispatcher: &Dispatcher) -> Option<ConsumerKey> {
     match dispatcher {
         Dispatcher::Single { single, .. } => single.active(),
@@ -116,12 +123,14 @@ impl Selection {
         }
     }
 
-    /// Whether the batch indexes that a consumer knows may be those of excerpts.
+    /// Returns whether the consumer receives filtered batches (excerpts), whose batch indexes
+    /// differ from those of the stored entry.
     pub(crate) fn cuts_for(&self, consumer: &Consumer) -> bool {
         self.judge.cuts(consumer.group)
     }
 
-    /// Maps an ack set of a consumer's excerpt to the stored entry. `None` if the id is not the one that this consumer gets.
+    /// Translates an ack set from a consumer's filtered batch to the stored entry. Returns `None`
+    /// if `id` is not the id under which this consumer receives the entry.
     pub(crate) fn widen(
         &mut self,
         cx: &mut Context,
@@ -162,7 +171,7 @@ impl Selection {
         })
     }
 
-    /// What dispatch would do with the messages of an entry.
+    /// Counts how dispatch would filter the messages of an entry, without delivering anything.
     pub(crate) fn preview(
         &mut self,
         cx: &mut Context,
@@ -200,12 +209,14 @@ impl Selection {
         self.rejected.ids.iter().map(|it| it.position)
     }
 
-    /// How many of the `open` messages of an entry a holder has, if it has an excerpt.
+    /// Returns how many of an entry's `open` messages are in the holder's excerpt (filtered batch),
+    /// or `None` if it has no excerpt.
     pub(super) fn held(&self, at: Position, holder: ConsumerKey, open: &[i64]) -> Option<u32> {
         Some(self.excerpts.get(at, holder)?.mask.common(open))
     }
 
-    /// Whether a holder has an excerpt without any of the messages that an ack set takes.
+    /// Returns whether the holder has an excerpt (filtered batch) that contains none of the
+    /// messages that `ack_set` acknowledges.
     pub(super) fn is_unaffected(&self, at: Position, holder: ConsumerKey, ack_set: &[i64]) -> bool {
         self.excerpts
             .get(at, holder)
@@ -225,8 +236,9 @@ impl Selection {
         self.judge.divides()
     }
 
-    /// Counts a failed delivery for the messages of its excerpt. `None` if it counts for the whole entry, and `Some(false)`
-    /// if there is no memory for it.
+    /// Counts a failed delivery for each message in the holder's excerpt. Returns `None` if the
+    /// failure counts for the whole entry instead, and `Some(false)` if there is no memory for the
+    /// counts.
     pub(super) fn count_failure(
         &mut self,
         at: Position,
@@ -242,7 +254,8 @@ impl Selection {
         Some(self.raise_retries(at, &mask, may_grow))
     }
 
-    /// The same for the messages that an aborted transaction had acknowledged. False if that counts for the whole entry.
+    /// Counts a redelivery for each message that an aborted transaction had acknowledged. Returns
+    /// `false` if the abort counts for the whole entry instead.
     pub(super) fn count_abort(
         &mut self,
         at: Position,
@@ -269,7 +282,7 @@ impl Selection {
         fits
     }
 
-    /// The cursor is reset.
+    /// Drops the per-message redelivery counts when the cursor is reset.
     pub(super) fn forget_retries(&mut self) {
         self.retries = Retries::default();
     }
@@ -312,7 +325,7 @@ impl Selection {
         self.counts
     }
 
-    /// The memory that grows with the entries that are read, and the rest.
+    /// Returns the bytes that grow with the number of entries read, and the remaining bytes.
     pub(super) fn bytes(&self) -> (usize, usize) {
         (
             self.queue.bytes() + self.excerpts.bytes() + self.passed.bytes(),
@@ -321,8 +334,9 @@ impl Selection {
     }
 }
 
-/// [`Subscription::release`] for each holder of an entry; false if there is none. When a holder is done with its excerpt, the rest
-/// of the entry is dispatched again.
+/// Performs [`Subscription::release`] for each consumer that holds part of an entry. Returns
+/// `false` if there is none. When a consumer has acknowledged its whole part, the rest of the entry
+/// is dispatched again.
 #[inline(never)]
 pub(super) fn release(
     sub: &mut Subscription,
@@ -362,7 +376,8 @@ pub(super) fn release(
     !holders.is_empty()
 }
 
-/// Frees what an acknowledgment of an entry, or of a part of it, has made needless.
+/// Frees the selector state that is no longer needed after an entry, or part of it, was
+/// acknowledged.
 #[inline(never)]
 pub(super) fn acknowledged(sub: &mut Subscription, state: &TopicState, at: Position) {
     let is_whole = sub.acks(state).is_acked(at);
@@ -419,7 +434,7 @@ pub(super) fn next(sub: &Subscription, state: &TopicState) -> Option<Position> {
     queue.next(sub.mark_delete(state), |it| ready.contains(&it))
 }
 
-/// The finding of a subscription whose consumers get messages that they have not selected.
+/// Returns a diagnosis if consumers receive messages that their selectors did not select.
 pub(super) fn wait(sub: &Subscription, cx: &Context, state: &TopicState) -> Option<Wait> {
     let is_ignored = |it: &[_]| Filter::is_ignored(it, cx.settings.selectors_enabled);
     let mut metadata = sub.consumers.iter().map(|it| &*it.1.metadata);

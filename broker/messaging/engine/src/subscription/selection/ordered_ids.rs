@@ -1,6 +1,10 @@
-//! After a seek to a message id, the Go client acknowledges unseen every message with a lower id than that one, and after a
-//! reconnect than the last one it got. The id of an excerpt is higher than all plain ids of its ledger. So once a Go consumer
-//! has sought among selectors, the Go consumers of such subscriptions get whole entries under ids of that form too.
+//! Keeps message ids in increasing order for Go consumers on subscriptions with selectors.
+//!
+//! After a seek to a message id, the Go client silently acknowledges every message with a lower id;
+//! after a reconnect, every message below the last one it received. The id of an excerpt (filtered
+//! batch) is higher than all plain ids of its ledger. So once a Go consumer has done a seek on a
+//! subscription with selectors, Go consumers of such subscriptions also receive whole entries under
+//! excerpt-style ids.
 
 use vela_log::{Position, TopicState};
 
@@ -8,7 +12,8 @@ use crate::client::SubType;
 use crate::keys::ConsumerKey;
 use crate::subscription::Subscription;
 
-/// The property of a topic that has had such a seek. It has to outlive the broker, as the consumer may.
+/// The topic property that records such a seek by a Go consumer. It is persisted because the
+/// consumer may outlive the broker process.
 pub(crate) const PROPERTY: &str = "ordered-ids";
 
 pub(crate) fn may_need(sub: &Subscription, consumer: ConsumerKey) -> bool {
@@ -19,7 +24,8 @@ pub(crate) fn may_need(sub: &Subscription, consumer: ConsumerKey) -> bool {
 
 pub(crate) const UNUSABLE_ID: &str = "this message id names a part that selectors have cut out of a batch, and the Go client would skip the messages after it: seek by time";
 
-/// Whether a consumer would discard the entry of an id that it does not get again.
+/// Returns whether, after a seek to `id`, the consumer would discard the entry if it is redelivered
+/// under a different id.
 pub(crate) fn would_skip(sub: &Subscription, consumer: ConsumerKey, id: Position) -> bool {
     let id = if may_need(sub, consumer) {
         original(id)
@@ -29,7 +35,8 @@ pub(crate) fn would_skip(sub: &Subscription, consumer: ConsumerKey, id: Position
     sub.consumers[consumer].skips_lower_ids && id.is_excerpt()
 }
 
-/// The id under which a consumer gets what other consumers would get under `id`.
+/// Returns the message id under which this consumer receives the entry that other consumers receive
+/// as `id`.
 pub(crate) fn for_consumer(
     sub: &Subscription,
     state: &TopicState,
@@ -41,7 +48,7 @@ pub(crate) fn for_consumer(
     if is_needed { id.of_excerpt(0) } else { id }
 }
 
-/// The reverse.
+/// Reverses [`for_consumer`]: returns the id that other consumers would see.
 pub(super) fn original(id: Position) -> Position {
     if id.is_excerpt() && id == id.stored().of_excerpt(0) {
         id.stored()

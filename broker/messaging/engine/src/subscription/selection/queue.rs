@@ -1,7 +1,8 @@
-//! The entries of a Shared subscription that no ready consumer has selected.
+//! Queues the entries of a Shared subscription that match no ready consumer's selector.
 //!
-//! Each group of consumers has a line of those that it matches. A new group scans the older entries once, as far as it has
-//! permits. So an entry is not read again while it waits.
+//! Each group of consumers with the same filter has its own queue of matching entries. A new group
+//! scans the older entries once, as far as its permits allow. So an entry is not reread while it
+//! waits.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,8 @@ use crate::subscription::leftovers::Leftovers;
 
 struct Line {
     matches: Entries,
-    /// The group has yet to examine the entries after the first position, up to the second.
+    /// The range of queued entries (exclusive start, inclusive end) on which the group's filter has
+    /// not been evaluated yet.
     unseen: (Position, Position),
 }
 
@@ -48,13 +50,13 @@ impl Queue {
         }
     }
 
-    /// Has all groups examine all entries again.
+    /// Makes all consumer groups re-evaluate their filters on all queued entries.
     pub(super) fn review(&mut self) {
         let unseen = self.everything();
         self.lines.values_mut().for_each(|it| it.unseen = unseen);
     }
 
-    /// Adds an entry that all groups have examined.
+    /// Adds an entry on which all groups' filters have been evaluated.
     pub(super) fn insert(&mut self, at: Position, matches: impl Fn(FilterKey) -> bool) {
         self.all.insert(at);
         self.last = self.last.max(Some(at));
@@ -83,7 +85,8 @@ impl Queue {
             .for_each(|it| it.matches.remove_through(last));
     }
 
-    /// The first entry beyond `passed` that a group matches or has not examined, of the groups that are ready.
+    /// Returns the first entry after `passed` that a ready consumer group matches or has not
+    /// evaluated yet.
     pub(super) fn next(
         &self,
         passed: Position,

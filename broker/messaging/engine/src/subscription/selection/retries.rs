@@ -1,5 +1,6 @@
-//! Redelivery counts of single messages, for batches whose parts go to different consumers. The count in the cursor is that of
-//! the whole entry, so one consumer's failures would make dead letters of another's messages. These counts are not stored.
+//! Per-message redelivery counts, for batches whose parts go to different consumers. The cursor has
+//! one count per entry, so one consumer's failures would turn another consumer's messages into dead
+//! letters. These counts are not persisted.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +8,7 @@ use vela_log::Position;
 
 use super::mask::Mask;
 
-/// The memory of an entry, without its counts.
+/// Memory overhead per entry in bytes, excluding its counts.
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Default)]
@@ -31,7 +32,8 @@ impl Retries {
         }
     }
 
-    /// A delivery has one count, so it gets the lowest of its messages.
+    /// Returns the lowest redelivery count among the delivered messages, because a MESSAGE carries
+    /// only one count.
     pub(super) fn lowest(&self, at: Position, delivered: impl Iterator<Item = bool>) -> u32 {
         let counts = self.counts.get(&at).into_iter().flatten().zip(delivered);
         counts

@@ -1,20 +1,23 @@
-//! The buckets of a segment, for stream consumers that share it (`entryBucketDispatch`, PIP-486).
+//! Assigns the entry buckets of a scalable topic's segment to the stream consumers that share it
+//! (`entryBucketDispatch`, PIP-486).
 //!
-//! A producer makes a batch for each bucket. So a bucket is one slot, whatever keys an entry has, and it changes hands
-//! only when its holder has acknowledged all of it.
+//! A producer builds one batch per bucket. So a bucket is one hash slot, whatever keys an entry
+//! contains, and it moves to another consumer only when its current consumer has acknowledged all
+//! of its entries.
 
 use super::{Fixed, LAST_SLOT, Member, Refused, Slot, Slots};
 
-/// Deals buckets out to consumers in the order of their names, in runs of equal length.
+/// Assigns equally long ranges of consecutive buckets to the consumers, in the order of their
+/// names.
 #[derive(Default, Debug)]
 pub(crate) struct Buckets {
-    /// The first hash of each bucket, in order. The first consumer names them.
+    /// The first hash of each bucket, sorted. The first consumer defines the buckets.
     starts: Vec<Slot>,
-    /// In order.
+    /// The consumers, sorted by name.
     members: Vec<(String, Member)>,
 }
 
-/// Hash 0 is no slot, and counts as 1.
+/// Returns the sorted first hashes of the buckets. Hash 0 is not a valid slot and is treated as 1.
 fn starts(ranges: &[(i32, i32)]) -> Vec<Slot> {
     let start = |range: &(i32, i32)| range.0.clamp(1, LAST_SLOT.into()) as Slot;
     let mut starts = Vec::from_iter(ranges.iter().map(start));
@@ -30,7 +33,7 @@ impl Buckets {
         after.saturating_sub(1)
     }
 
-    /// The slot of the bucket with the low 16 bits of a hash.
+    /// Returns the slot of the bucket that contains the low 16 bits of a hash.
     pub(super) fn slot(&self, hash: u32) -> Slot {
         let start = self.starts.get(self.index(hash as Slot));
         start.copied().unwrap_or(LAST_SLOT)
@@ -49,7 +52,7 @@ impl Buckets {
         }
     }
 
-    /// Adds a consumer. Any bucket may have moved.
+    /// Adds a consumer. Returns all slots, because any bucket may have moved.
     pub(super) fn join(&mut self, member: Member, name: &str, ranges: &[(i32, i32)]) -> Vec<Slots> {
         self.starts = starts(ranges);
         self.members.push((name.to_owned(), member));

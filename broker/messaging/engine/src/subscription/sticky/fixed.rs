@@ -1,16 +1,18 @@
-//! Ranges that consumers ask for (STICKY).
+//! Hash ranges that the consumers choose themselves (Key_Shared mode STICKY).
 
 use std::collections::BTreeMap;
 
 use super::{LAST_SLOT, Member, Refused, Slot, Slots};
 
-/// Ranges of one consumer. Far more than a person writes, and few enough to keep.
+/// Maximum number of hash ranges per consumer: far more than anyone configures by hand, yet cheap
+/// to store.
 pub(super) const MAX_RANGES: usize = 4096;
 
-/// Ranges that do not overlap. Work per join or leave: one step per range, each logarithmic in the ranges there are.
+/// Non-overlapping hash ranges and their consumers. A join or leave takes logarithmic time per
+/// range.
 #[derive(Default, Debug)]
 pub(crate) struct Fixed {
-    /// By their first hash.
+    /// The last hash and the consumer of each range, keyed by its first hash.
     ranges: BTreeMap<i32, (i32, Member)>,
     of: BTreeMap<Member, Vec<i32>>,
 }
@@ -23,10 +25,10 @@ impl Fixed {
         (slot <= *last).then_some(*member)
     }
 
-    /// Would a consumer with these ranges get them?
+    /// Checks that a consumer can be given these hash ranges.
     ///
     /// # Errors
-    /// No ranges, too many, one that is backwards, or one that overlaps another.
+    /// There are no ranges or too many, a range ends before it begins, or a range overlaps another.
     pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), Refused> {
         if ranges.is_empty() {
             return Err(Refused::NoRanges);

@@ -1,4 +1,4 @@
-//! Ranges that are halved: a newcomer gets one half of the largest.
+//! Auto-split hash ranges: a new consumer gets half of the largest range.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,13 +8,14 @@ use super::{LAST_SLOT, Member, Refused, Slot, Slots};
 /// The end of the last range: one more than the largest slot, so that halves come out even.
 const END: u32 = LAST_SLOT as u32 + 1;
 
-/// Ranges by halving. Joining and leaving are logarithmic.
+/// Assigns hash ranges by splitting the largest in half. A join or leave takes logarithmic time.
 #[derive(Default, Debug)]
 pub(crate) struct Halves {
-    /// Ranges by their ends; each begins after the previous one.
+    /// The consumer of each range, keyed by the range's end. Each range begins after the previous
+    /// one.
     ends: BTreeMap<u32, Member>,
     of: BTreeMap<Member, u32>,
-    /// Largest first, then the lowest.
+    /// The (size, end) of each range, largest first, then lowest first.
     sizes: BTreeSet<(Reverse<u32>, u32)>,
 }
 
@@ -26,7 +27,7 @@ impl Halves {
             .map(|(_, member)| *member)
     }
 
-    /// The end of the range before the one that ends here.
+    /// Returns the end of the range that precedes the range ending at `end`.
     fn start(&self, end: u32) -> u32 {
         self.ends
             .range(..end)
@@ -74,7 +75,7 @@ impl Halves {
         self.ends.remove(&end);
         self.sizes.remove(&(Reverse(end - start), end));
         if let Some(heir_end) = self.ends.range(end..).next().map(|(end, _)| *end) {
-            // The next range begins earlier now.
+            // The next range takes over the freed range.
             self.sizes.remove(&(Reverse(heir_end - end), heir_end));
             self.sizes.insert((Reverse(heir_end - start), heir_end));
         } else if let Some((before, heir)) = self.ends.pop_last() {

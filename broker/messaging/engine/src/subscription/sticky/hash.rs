@@ -1,13 +1,14 @@
-//! The slot that the hash of a key falls into.
+//! Maps key hashes to Key_Shared hash slots.
 
 use super::{LAST_SLOT, Slot};
 
-/// The slot of a hash on the ring: modulo 65,535, from 1.
+/// Returns the slot of a hash for consistent hashing: the hash modulo 65,535, plus 1.
 pub(super) fn ring_slot(hash: u32) -> Slot {
     (hash % u32::from(LAST_SLOT)) as Slot + 1
 }
 
-/// The slot of a hash among ranges: modulo 65,536, and 0 becomes 1.
+/// Returns the slot of a hash for range-based selectors: the hash modulo 65,536, with 0 mapped to
+/// 1.
 pub(crate) fn range_slot(hash: u32) -> Slot {
     ((hash % (u32::from(LAST_SLOT) + 1)) as Slot).max(1)
 }
@@ -17,7 +18,7 @@ mod tests {
     use super::*;
     use crate::murmur::murmur3;
 
-    /// Seen in Pulsar's statistics for these keys.
+    /// The expected slots were observed in Pulsar's statistics for these keys.
     #[test]
     fn slots_are_pulsars() {
         assert_eq!(range_slot(murmur3(b"key1")), 293);

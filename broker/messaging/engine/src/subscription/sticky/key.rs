@@ -1,4 +1,4 @@
-//! The key of an entry.
+//! Computes the hash of an entry's sticky key, as Pulsar does.
 
 use std::io::Write;
 
@@ -8,7 +8,7 @@ use vela_codec::hot::MetadataView;
 
 use crate::murmur::murmur3;
 
-/// The key of an entry whose own key cannot be decoded.
+/// The fallback key for an entry whose key cannot be decoded.
 const NO_KEY: &[u8] = b"NONE_KEY";
 
 /// The hash of an entry's key: its ordering key, or else its partition key, or else `producer-sequence`.
@@ -125,7 +125,8 @@ mod tests {
         assert_eq!(key_hash(&broken), murmur3(b"NONE_KEY"));
     }
 
-    /// Seen with Pulsar 5.0.1: sixteen STICKY consumers share the ranges, and each key names the one that got it.
+    /// The expected values were observed with Pulsar 5.0.1: sixteen STICKY consumers share the hash
+    /// ranges, and each key is paired with the consumer that received it.
     #[test]
     fn strings_that_are_not_utf8_hash_as_in_pulsar() {
         let seen: [(&[u8], u16); 27] = [

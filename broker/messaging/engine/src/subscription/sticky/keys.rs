@@ -1,13 +1,14 @@
-//! The holders of slots, and the entries that wait for them.
+//! Tracks which consumer holds each Key_Shared hash slot, and the entries that wait for a slot.
 //!
-//! The rule (PIP-379): an entry goes to the owner of its slot, unless another consumer still holds unacknowledged
-//! entries of that slot. Then the slot is *draining*: it waits until the holder has acknowledged them, given them back,
-//! or left. Only the holder and a count are kept for a slot, and nothing per change of the mapping. A slot drains as
+//! The rule (PIP-379): an entry goes to the owner of its slot, unless another consumer (the
+//! *holder*) still has unacknowledged entries of that slot. The slot is then *draining*: it waits
+//! until the holder has acknowledged those entries, requested their redelivery, or left. Only the
+//! holder and a count are stored per slot, and nothing per change of the mapping. A slot drains as
 //! long as its holder is not its owner, so a slot that returns to its holder simply continues.
 //!
-//! Waiting entries form one *line* per slot, in log order, and an entry never overtakes a waiting entry of its slot. A
-//! line whose first entry may be delivered is *ready*. Only ready lines are searched for the next entry, so blocked
-//! slots cost nothing.
+//! Waiting entries form one queue (*line*) per slot, in log order, and an entry never overtakes a
+//! waiting entry of its slot. A queue whose first entry may be delivered is *ready*. Only ready
+//! queues are searched for the next entry, so blocked slots cost nothing.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,70 +22,78 @@ use vela_base::invariant::subtract;
 use vela_log::Position;
 
 const FIRST: Position = Position::new(i64::MIN, i64::MIN);
-/// Lines that a join or a leave updates at once. The others follow in [steps](Keys::settle).
+/// Number of per-slot queues that a consumer's join or leave updates immediately. The rest are
+/// updated [incrementally](Keys::settle).
 const SETTLED_AT_ONCE: usize = 256;
-/// Ranges of moved slots that wait for those steps. Beyond that all lines are updated.
+/// Maximum number of reassigned slot ranges awaiting an incremental update. Beyond this, all
+/// per-slot queues are updated.
 const UNSETTLED_MAX: usize = 1024;
 
-/// A slot that has pending entries.
+/// A hash slot that has unacknowledged entries at a consumer.
 #[derive(Debug)]
 struct Pending {
-    /// The consumer that holds them.
+    /// The consumer at which the slot's entries are pending.
     holder: Member,
-    /// Their number, at least 1.
+    /// The number of pending entries, at least 1.
     count: u32,
-    /// Chunked messages whose last chunk is not delivered. Only the holder can complete them, so it keeps the slot.
+    /// The number of chunked messages whose last chunk is not delivered yet. Only the holder can
+    /// complete them, so it keeps the slot.
     unfinished: Unfinished,
-    /// Entries that had to wait because the slot was draining.
+    /// The number of entries that had to wait because the slot was draining.
     blocked: u32,
-    /// [`Keys::changes`] when the holder got the slot, which it owned then.
+    /// The value of [`Keys::changes`] when the holder acquired the slot, which it owned at that
+    /// time.
     held_since: u64,
 }
 
-/// A slot that has waiting entries.
+/// The queue state of a hash slot that has undelivered entries.
 #[derive(Default, Debug)]
 struct Line {
-    /// Their number, at least 1.
+    /// The number of waiting entries, at least 1.
     waiting: u32,
-    /// The slot's entry in `ready`.
+    /// The slot's item in `Keys::ready`, if its first entry may be delivered.
     ready: Option<(Member, Position)>,
 }
 
-/// What becomes of an entry that was just read.
+/// The routing decision for an entry that was just read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Destination {
     /// The entry may go to this consumer.
     To(Member),
-    /// The entry has to wait in its line.
+    /// The entry must wait in its hash slot's queue.
     Wait,
 }
 
-/// A slot that waits for its holder, for statistics.
+/// Statistics on a hash slot that is draining: its new owner waits for the previous consumer's
+/// acknowledgments.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) struct Draining {
     pub(crate) slot: Slot,
     pub(crate) holder: Member,
-    /// Pending entries of the holder.
+    /// The number of the slot's entries that are pending at the holder.
     pub(crate) unacked: u32,
     /// Entries that had to wait for the slot to drain.
     pub(crate) blocked: u32,
 }
 
-/// The keys of a Key_Shared subscription.
+/// Routes the keys of a Key_Shared subscription to consumers while preserving per-key order.
 ///
-/// There are at most 65,535 slots. The caller bounds the waiting entries ([`Keys::waiting`]).
+/// There are at most 65,535 hash slots. The caller bounds the number of waiting entries
+/// ([`Keys::waiting`]).
 #[derive(Debug)]
 pub(crate) struct Keys {
     selector: Selector,
-    /// A slot that has moved drains before its new owner is served.
+    /// Whether a reassigned slot must drain before its new owner receives entries.
     ordered: bool,
     pending: FxHashMap<Slot, Pending>,
-    /// Without order: the slots in which a consumer has an incomplete chunked message. It keeps them until the last chunk.
+    /// With out-of-order delivery: the slots in which a consumer has an incomplete chunked message.
+    /// The consumer keeps the slot until the last chunk.
     chunking: FxHashMap<Slot, (Member, Unfinished)>,
     lined: FxHashMap<Slot, Line>,
     waiting: BTreeMap<Position, Slot>,
     lines: BTreeSet<(Slot, Position)>,
-    /// Lines whose first entry may go to this consumer, lowest first.
+    /// The per-slot queues whose first entry may be delivered, ordered by consumer and then
+    /// position.
     ready: BTreeSet<(Member, Position, Slot)>,
     /// A superset of the consumers that can take an entry from `ready`.
     woken: BTreeSet<Member>,
@@ -92,16 +101,19 @@ pub(crate) struct Keys {
     turn: Member,
     /// The number of drained slots, by their former holder.
     drained: BTreeMap<Member, u64>,
-    /// Counts joins and leaves. Without one in between, a holder is still the owner, which saves a lookup.
+    /// The number of joins and leaves so far. While it is unchanged, a slot's holder is still its
+    /// owner, which saves a lookup.
     changes: u64,
-    /// Pending slots that are held since before the last change. Only these can be draining.
+    /// The number of pending slots that were acquired before the last join or leave. Only these can
+    /// be draining.
     older: usize,
-    /// Slots that have new owners, and whose lines are not updated yet. Nothing may be dispatched meanwhile.
+    /// Reassigned slots whose queues are not updated yet. Nothing may be dispatched until this list
+    /// is empty.
     unsettled: Vec<Slots>,
 }
 
 impl Keys {
-    /// Without consumers. `ordered`: slots that move have to drain.
+    /// Creates a router without consumers. If `ordered` is set, reassigned slots must drain first.
     pub(crate) fn new(selector: Selector, ordered: bool) -> Self {
         Keys {
             selector,
@@ -126,15 +138,15 @@ impl Keys {
         self.selector.slot(hash)
     }
 
-    /// May a consumer join?
+    /// Checks that a consumer may join.
     ///
     /// # Errors
-    /// The selector has no slots for it.
+    /// The selector cannot assign any slots to the consumer.
     pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), Refused> {
         self.selector.check(ranges)
     }
 
-    /// A consumer that was [checked](Keys::check) joins.
+    /// Adds a consumer that was [checked](Keys::check).
     pub(crate) fn join(&mut self, member: Member, name: &str, ranges: &[(i32, i32)]) {
         let moved = self.selector.join(member, name, ranges);
         self.note_change();
@@ -173,7 +185,7 @@ impl Keys {
         self.lined.shrink_to(2 * self.lined.len());
     }
 
-    /// Where an entry that was read for the first time goes.
+    /// Decides where an entry of this slot goes when it is read for the first time.
     pub(crate) fn route(&self, slot: Slot) -> Destination {
         if self.lined.contains_key(&slot) {
             return Destination::Wait;
@@ -246,7 +258,8 @@ impl Keys {
         self.waiting.contains_key(&position)
     }
 
-    /// The consumer that may receive an entry, if the entry is the first of a ready line.
+    /// Returns the consumer that may receive an entry, if the entry is first in its slot's queue
+    /// and the slot is not blocked.
     pub(crate) fn first_of_line(&self, position: Position) -> Option<Member> {
         let slot = self.waiting.get(&position)?;
         let (member, first) = self.lined.get(slot)?.ready?;
@@ -298,17 +311,17 @@ impl Keys {
         }
     }
 
-    /// Ends the turn of the consumer that got the last entry of [`Keys::next`].
+    /// Advances the round robin past the consumer that received the last entry from [`Keys::next`].
     pub(crate) fn pass_turn(&mut self) {
         self.turn = self.turn.saturating_add(1);
     }
 
-    /// The consumer of each ready line.
+    /// Returns the receiving consumer of each per-slot queue whose first entry may be delivered.
     pub(crate) fn ready(&self) -> impl Iterator<Item = Member> + '_ {
         self.ready.iter().map(|(member, _, _)| *member)
     }
 
-    /// A consumer can take entries again.
+    /// Records that a consumer can receive entries again.
     pub(crate) fn wake(&mut self, member: Member) {
         let first = self.ready.range((member, FIRST, 0)..).next();
         if first.is_some_and(|(owner, _, _)| *owner == member) {
@@ -340,7 +353,8 @@ impl Keys {
         true
     }
 
-    /// Keeps a slot with its consumer until that has the last chunk of each message that it has begun.
+    /// Keeps a slot assigned to its consumer until the consumer has received the last chunk of
+    /// every chunked message it has started.
     #[cold]
     fn note_chunk(&mut self, member: Member, slot: Slot, chunk: Chunk) {
         if let Some(pending) = self.pending.get_mut(&slot) {
@@ -355,8 +369,8 @@ impl Keys {
         self.refresh(slot);
     }
 
-    /// A consumer no longer holds an entry: it is acknowledged, or given back and [waits](Keys::wait) next. True if a
-    /// waiting entry can be delivered now.
+    /// Records that an entry is no longer pending at a consumer: it was acknowledged, or is about
+    /// to be [requeued](Keys::wait). Returns `true` if a waiting entry can now be delivered.
     pub(crate) fn released(&mut self, member: Member, slot: Slot) -> bool {
         if !self.ordered {
             return false;
@@ -417,7 +431,8 @@ impl Keys {
             .map(|(member, drained)| (*member, *drained))
     }
 
-    /// Checks slots, lines and the ready set against `held`, the pending entries by slot and consumer.
+    /// Checks the slots, their queues and the ready set against `held`, which lists the slot and
+    /// consumer of each pending entry.
     pub(crate) fn audit(
         &self,
         held: impl IntoIterator<Item = (Slot, Member)>,
@@ -485,13 +500,14 @@ impl Keys {
         self.selector.shares()
     }
 
-    /// A consumer has joined or left, so any holder may have ceased to be the owner.
+    /// Records a consumer's join or leave, after which any slot's holder may no longer be its
+    /// owner.
     fn note_change(&mut self) {
         self.changes += 1;
         self.older = self.pending.len();
     }
 
-    /// Begins to update the lines of slots that have new owners.
+    /// Starts updating the queues of slots that have new owners.
     fn moved(&mut self, moved: &[Slots]) {
         if self.waiting.is_empty() {
             return;
@@ -506,13 +522,13 @@ impl Keys {
         self.settle(SETTLED_AT_ONCE);
     }
 
-    /// Whether all lines know the owners of their slots.
+    /// Returns whether all per-slot queues reflect the current slot owners.
     #[inline]
     pub(crate) fn is_settled(&self) -> bool {
         self.unsettled.is_empty()
     }
 
-    /// Updates up to so many `lines` of slots that have moved.
+    /// Updates the queues of at most `lines` reassigned slots.
     pub(crate) fn settle(&mut self, mut lines: usize) {
         while lines > 0
             && let Some(Slots { first, last }) = self.unsettled.pop()

@@ -22,7 +22,8 @@ pub(crate) use self::selector::{Mode, Policy, Refused, Selector};
 /// A consumer, by its index in the subscription.
 pub(crate) type Member = u32;
 
-/// Where a key's hash falls, 1 to [`LAST_SLOT`]. 0 is kept for "none", as in Pulsar.
+/// The slot that a key's hash maps to, from 1 to [`LAST_SLOT`]. As in Pulsar, 0 is reserved for
+/// "none".
 pub(crate) type Slot = u16;
 
 pub(crate) const LAST_SLOT: Slot = Slot::MAX;
@@ -40,7 +41,7 @@ impl Slots {
         last: LAST_SLOT,
     };
 
-    /// `first..=last` where that is not empty; 0 is no slot.
+    /// Returns the range `first..=last`, or `None` if it is empty. Slot 0 is excluded.
     fn new(first: Slot, last: Slot) -> Option<Self> {
         let first = first.max(1);
         (first <= last).then_some(Slots { first, last })

@@ -6,22 +6,22 @@ use super::hash::ring_slot;
 use super::{LAST_SLOT, Member, Slot, Slots};
 use crate::murmur::murmur3;
 
-/// A point on the ring. Of several at one slot, that of the earliest consumer counts.
+/// A point on the hash ring. If several points share a slot, the consumer that joined first wins.
 type Point = (Slot, u64, Member);
 
 #[derive(Debug)]
 struct Identity {
     name: String,
-    /// Distinguishes consumers of the same name: the smallest number that none of them had.
+    /// Distinguishes consumers with the same name: the smallest index that was unused when this
+    /// consumer joined.
     index: u32,
     /// The order in which the consumers joined.
     arrival: u64,
 }
 
-/// The ring.
+/// A consistent hash ring of consumers.
 ///
-/// A consumer that joins or leaves moves slots to or from itself only. Work per join or leave: one step per point, each
-/// logarithmic in the points there are.
+/// A join or leave moves slots only to or from that consumer, and takes logarithmic time per point.
 #[derive(Debug)]
 pub(crate) struct Ring {
     points_each: u32,
@@ -118,7 +118,8 @@ impl Ring {
         (*at == slot).then_some(*member)
     }
 
-    /// The slots between the point before this slot and this slot, around the end if need be.
+    /// Appends to `out` the slots after the previous point up to `slot`, wrapping around the end of
+    /// the ring if necessary.
     fn before(&self, slot: Slot, out: &mut Vec<Slots>) {
         if let Some((previous, _, _)) = self.points.range(..(slot, 0, 0)).next_back() {
             out.extend(Slots::new(previous.saturating_add(1), slot));
@@ -131,7 +132,8 @@ impl Ring {
         }
     }
 
-    /// Every slot with its owner, in order; neighbours of one owner are joined.
+    /// Returns all slot ranges with their owners, in order. Adjacent ranges with the same owner are
+    /// merged.
     pub(super) fn shares(&self) -> Vec<(Slots, Member)> {
         let mut shares: Vec<(Slots, Member)> = Vec::new();
         let mut from = 1;

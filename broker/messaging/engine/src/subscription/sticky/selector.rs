@@ -1,4 +1,4 @@
-//! Which consumer a slot belongs to.
+//! Assigns Key_Shared hash slots to consumers.
 
 use std::fmt;
 
@@ -12,17 +12,18 @@ use super::{Member, Slot, Slots};
 /// How slots are assigned to consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub(crate) enum Mode {
-    /// The broker divides them.
+    /// The broker divides the hash slots among the consumers.
     #[default]
     AutoSplit,
-    /// Each consumer names its ranges.
+    /// Each consumer specifies its own hash ranges.
     Sticky,
-    /// Each consumer names all buckets of a segment, and the broker deals them out.
+    /// Each consumer lists all entry buckets of a scalable topic's segment, and the broker
+    /// distributes them.
     Buckets,
 }
 
 impl Mode {
-    /// As the protocol spells it.
+    /// Returns the mode's name in the Pulsar protocol.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Mode::AutoSplit => "AUTO_SPLIT",
@@ -31,11 +32,12 @@ impl Mode {
     }
 }
 
-/// What all consumers of a Key_Shared subscription have to agree on.
+/// The settings on which all consumers of a Key_Shared subscription must agree.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub(crate) struct Policy {
     pub(crate) mode: Mode,
-    /// A key that moves to another consumer does not wait until the old one has acknowledged what it holds.
+    /// Whether a reassigned key is delivered to its new consumer before the previous consumer has
+    /// acknowledged its pending messages.
     pub(crate) allow_out_of_order: bool,
 }
 
@@ -53,7 +55,8 @@ impl fmt::Display for Policy {
     }
 }
 
-/// Why a consumer gets no slots. Everything here is Pulsar's `ConsumerAssignError`.
+/// The reason why a consumer cannot be assigned hash slots. Every variant is reported as Pulsar's
+/// `ConsumerAssignError`.
 #[derive(Clone, Eq, PartialEq, Debug, thiserror::Error)]
 pub(crate) enum Refused {
     #[error("a STICKY consumer must name its hash ranges; it named none")]
@@ -80,18 +83,19 @@ pub(crate) enum Refused {
 /// Gives every slot to at most one consumer.
 #[derive(Debug)]
 pub(crate) enum Selector {
-    /// AUTO_SPLIT, `subscriptionKeySharedUseConsistentHashing` on.
+    /// AUTO_SPLIT with `subscriptionKeySharedUseConsistentHashing` enabled.
     Ring(Ring),
-    /// AUTO_SPLIT, off.
+    /// AUTO_SPLIT with `subscriptionKeySharedUseConsistentHashing` disabled.
     Halves(Halves),
-    /// STICKY.
+    /// STICKY: consumers specify their own hash ranges.
     Fixed(Fixed),
     /// STICKY with `entryBucketDispatch`.
     Buckets(Buckets),
 }
 
 impl Selector {
-    /// A selector without consumers. `ring_points` = points of each consumer on the ring; `None` = ranges are halved.
+    /// Creates a selector without consumers. For AUTO_SPLIT, `ring_points` is the number of hash
+    /// ring points per consumer, or `None` to split ranges in half instead.
     pub(crate) fn new(mode: Mode, ring_points: Option<u32>) -> Self {
         match (mode, ring_points) {
             (Mode::Sticky, _) => Selector::Fixed(Fixed::default()),
@@ -110,7 +114,7 @@ impl Selector {
         }
     }
 
-    /// The owner of a slot; logarithmic.
+    /// Returns the owner of a slot, in logarithmic time.
     pub(crate) fn owner(&self, slot: Slot) -> Option<Member> {
         match self {
             Selector::Ring(ring) => ring.sole_member().or_else(|| ring.owner(slot)),
@@ -123,7 +127,7 @@ impl Selector {
     /// Checks that a consumer may join.
     ///
     /// # Errors
-    /// There are no slots for it.
+    /// No hash slots can be assigned to the consumer.
     pub(crate) fn check(&self, ranges: &[(i32, i32)]) -> Result<(), Refused> {
         match self {
             Selector::Ring(_) => Ok(()),
@@ -153,7 +157,8 @@ impl Selector {
         }
     }
 
-    /// The slots with their owners, in order: `keyHashRanges` of statistics. For all consumers at once, in one scan.
+    /// Returns all slot ranges with their owners, in order, for `keyHashRanges` in the statistics.
+    /// One scan covers all consumers.
     pub(crate) fn shares(&self) -> Vec<(Slots, Member)> {
         match self {
             Selector::Ring(ring) => ring.shares(),

@@ -1,4 +1,4 @@
-//! Properties of the selectors and of `Keys`.
+//! Property tests of the hash range selectors and of `Keys`.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,7 @@ fn covers(moved: &[Slots], slot: usize) -> bool {
         .any(|slots| (usize::from(slots.first)..=usize::from(slots.last)).contains(&slot))
 }
 
-/// The ranges in statistics are those that dispatch uses.
+/// Checks that the hash ranges reported in statistics match those that dispatch uses.
 fn check_shares(selector: &Selector, owners: &[Option<Member>]) {
     let mut told = vec![None; owners.len()];
     for (slots, member) in selector.shares() {
@@ -51,7 +51,7 @@ fn join(
     Ok(selector.join(member, name, ranges))
 }
 
-/// A range of its own for each consumer of a STICKY subscription.
+/// Returns distinct hash ranges for each consumer of a STICKY subscription.
 fn range_of(member: Member) -> Vec<(i32, i32)> {
     let first = member as i32 * 3000;
     vec![(first, first + 999), (first + 2000, first + 2999)]
@@ -73,7 +73,7 @@ proptest! {
         for (member, name) in steps {
             let joins = present.insert(member);
             let moved = if joins {
-                // Some have the same name.
+                // Some consumers share a name.
                 join(&mut selector, member, &format!("consumer-{name}"), &range_of(member)).unwrap()
             } else {
                 present.remove(&member);
@@ -103,7 +103,7 @@ proptest! {
     }
 }
 
-/// With 100 points the shares of a ring differ, but not wildly.
+/// With 100 points per consumer, the consumers' shares of the hash ring differ only moderately.
 #[test]
 fn a_ring_is_balanced() {
     let mut selector = selector(0);
@@ -250,16 +250,16 @@ fn ranges_that_cannot_be_had_are_refused_and_change_nothing() {
 /// A reference model of a subscription, without indexes.
 #[derive(Default)]
 struct Model {
-    /// Entry -> slot; all that were ever published.
+    /// The hash slot of every entry that was ever published.
     slots: BTreeMap<i64, Slot>,
     read: i64,
     acked: BTreeSet<i64>,
-    /// Entry -> its holder.
+    /// The consumer at which each delivered entry is pending.
     out: BTreeMap<i64, Member>,
     credit: BTreeMap<Member, u32>,
     /// Entries that were delivered before.
     sent: BTreeSet<i64>,
-    /// The last entry of a slot that went out for the first time.
+    /// For each slot, the last entry that was delivered for the first time.
     last: BTreeMap<Slot, i64>,
 }
 
@@ -333,7 +333,7 @@ impl World {
             .unwrap();
     }
 
-    /// Nothing is lost, and nothing that could go is left.
+    /// Checks that no entry is lost and that no deliverable entry is left undelivered.
     fn check(&self, bound: usize) {
         let model = &self.model;
         let mut line = BTreeMap::new();
@@ -376,7 +376,7 @@ enum Step {
     Join(Member),
     Leave(Member),
     Flow(Member, u32),
-    /// The n-th pending entry.
+    /// Acknowledges the n-th pending entry.
     Ack(usize),
     Nack(usize),
     /// A waiting entry is acknowledged by its id.
@@ -398,8 +398,9 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
-    /// Random consumers, credit and acknowledgments: a key never has two holders, its entries go out in order the first
-    /// time, nothing is lost, and nothing that may go stays.
+    /// With random consumers, permits and acknowledgments: a key is never pending at two consumers,
+    /// its first deliveries are in order, no entry is lost, and no deliverable entry stays
+    /// undelivered.
     #[test]
     fn no_key_has_two_holders_and_nothing_stands_still(
         kind in 0_u8..3,
@@ -467,7 +468,7 @@ proptest! {
 }
 
 fn two_keys(keys: &mut Keys) -> (Slot, Slot) {
-    // One slot that moves when 1 joins, and one that stays with 0.
+    // Find one slot that moves when consumer 1 joins, and one that stays with consumer 0.
     keys.join(0, "first", &[]);
     let slots: Vec<Slot> = (0..50).map(|n| keys.slot(murmur3(&[n]))).collect();
     keys.join(1, "second", &[]);
@@ -565,7 +566,7 @@ fn what_lies_behind_the_mark_delete_position_waits_no_longer() {
     let mut keys = Keys::new(selector(2), true);
     keys.join(0, "", &[(0, 99)]);
     for entry in 0..6 {
-        // Two lines, one of them without an owner.
+        // Entries wait in two slots, one of which has no owner.
         keys.wait(World::position(entry), [1, 500][entry as usize % 2]);
     }
     keys.take_through(World::position(3));

@@ -1,4 +1,4 @@
-//! Why the producers and consumers of a topic wait.
+//! Diagnoses why the producers and consumers of a topic are blocked.
 
 use std::ops::Bound;
 
@@ -27,12 +27,13 @@ use crate::topic::replication::target;
 use crate::topic::transactions::report;
 use crate::topic::{Topic, migration};
 
-/// Topics, subscriptions and clients that one page examines, about.
+/// Approximate number of topics, subscriptions and clients examined for one page of results.
 const PAGE_ITEMS: usize = 500;
-/// How long it is reported that delayed messages have expired, milliseconds.
+/// How long the diagnosis reports that delayed messages expired before their delivery time, in
+/// milliseconds.
 const EXPIRED_EARLY_MS: u64 = 86_400_000;
 
-/// One page of findings in the making.
+/// Collects one page of diagnostic findings.
 pub(crate) struct Diagnosis<'a> {
     pub(crate) cx: &'a Context,
     pub(crate) limits: &'a CoreLimits,
@@ -46,7 +47,8 @@ fn selects(wanted: &Option<String>, name: &str) -> bool {
     wanted.as_ref().is_none_or(|wanted| wanted == name)
 }
 
-/// The same for a client, which adds the id of a segment to its name there.
+/// Returns whether a client's name matches the filter, ignoring the segment id that clients of
+/// scalable topics add to their names.
 fn selects_client(wanted: &Option<String>, name: &str, segment: Option<u64>) -> bool {
     selects(wanted, name) || segment.is_some_and(|id| selects(wanted, without_segment(name, id)))
 }
@@ -58,7 +60,8 @@ fn subject(topic: &Topic) -> Subject {
     }
 }
 
-/// The backlog quota that refuses producers. One that evicts makes no client wait.
+/// Returns a finding if an exceeded backlog quota rejects producers. A quota with the eviction
+/// policy blocks no client.
 fn quota_wait(topic: &Topic, now: Now) -> Option<Wait> {
     let quota = quota::stats(topic, now)
         .exceeded
@@ -83,7 +86,8 @@ fn discards(topic: &Topic) -> impl Iterator<Item = Wait> {
     })
 }
 
-/// A hold of a connection as a consumer on it sees it: a publish rate is always another client's.
+/// Restates the reason why a connection is paused from a consumer's point of view: a publish rate
+/// limit is always caused by another client on the connection.
 fn for_consumer(hold: &Wait) -> Wait {
     let mut wait = hold.clone();
     if let Cause::TopicRate(_) | Cause::GroupRate(_) = wait.cause {
@@ -119,7 +123,8 @@ impl<'a> Diagnosis<'a> {
             return None;
         }
         if from.is_none() && !filter.is_below_topic() {
-            // Most transactions end within moments. Those are reported only for a topic that is named.
+            // Most transactions end within moments, so young ones are reported only if the query
+            // has a filter.
             let is_old = |wait: &Wait| wait.since_ms + STOPPED_MS <= self.now.wall_ms;
             let held = report::topic_wait(topic, self.now);
             let held = held.filter(|wait| !filter.is_empty() || is_old(wait));
@@ -152,7 +157,7 @@ impl<'a> Diagnosis<'a> {
         None
     }
 
-    /// Examines a topic that is not loaded. Its record does not tell its subscriptions apart.
+    /// Examines a topic that is not loaded. Its summary has no per-subscription data.
     pub(crate) fn idle_topic(&mut self, topic: &IdleTopic, since_ms: u64) {
         let (filter, summary) = (&self.query.filter, topic.summary());
         self.examined += 1;
@@ -190,7 +195,7 @@ impl<'a> Diagnosis<'a> {
         );
     }
 
-    /// Finds what keeps the entries of a topic.
+    /// Adds a finding on what prevents a topic's entries from being deleted.
     pub(crate) fn keeper(&mut self, topic: &Topic, commits: &CommitLog) {
         self.examined += 1 + topic.subs.len();
         if let Some(cause) = keepers::of(topic, commits, self.cx, self.now) {
@@ -198,7 +203,7 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// The same for a topic that is not loaded.
+    /// Adds a finding on what prevents an unloaded topic's entries from being deleted.
     pub(crate) fn idle_keeper(&mut self, topic: &IdleTopic) {
         self.examined += 1;
         let summary = topic.summary();
@@ -221,7 +226,8 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// The clients of this core that were refused lately and would be refused again. Their topics may live anywhere.
+    /// Adds findings for this core's clients that were recently denied authorization and would be
+    /// denied again. Their topics may be on any core.
     pub(crate) fn unauthorized(&mut self) {
         let (cx, filter) = (self.cx, &self.query.filter);
         let Some(authorizer) = &cx.settings.authorizer else {
@@ -263,7 +269,8 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// Adds the finding of a damaged shard, unless the topic that it names has no part there.
+    /// Adds a finding about a damaged shard, unless it names a topic that has no data on that
+    /// shard.
     pub(crate) fn damage(&mut self, shard: u32, Finding { subject, wait }: Finding) {
         let is_here = |topic: &TopicName| self.cx.routing.route(topic).shard == shard;
         let has_part = |topic: &TopicName| match self.cx.metadata.scalable(topic) {
@@ -293,7 +300,8 @@ impl<'a> Diagnosis<'a> {
         self.findings.push(Finding { subject, wait });
     }
 
-    /// The wait of a terminated topic. A sealed segment has none, because its producers use its children.
+    /// Returns the finding for a terminated topic. A sealed segment of a scalable topic has none,
+    /// because its producers move to its child segments.
     fn termination(&self, name: &TopicName) -> Option<Wait> {
         let cause = match self.cx.metadata.segment(name) {
             None => name.segment().is_none().then_some(Cause::Terminated),
@@ -304,7 +312,8 @@ impl<'a> Diagnosis<'a> {
         Some(Wait::new(cause?, Severity::Waiting, 0))
     }
 
-    /// Adds a finding for each wait. With `always`, a subject without any gets one that says so.
+    /// Adds a finding for each reason in `waits`. If `waits` is empty and `always` is set, adds a
+    /// finding that the subject is not blocked.
     fn report(&mut self, mut waits: Vec<Wait>, always: bool, subject: impl Fn() -> Subject) {
         if waits.is_empty() && always {
             waits.push(Wait::none());
@@ -321,12 +330,12 @@ impl<'a> Diagnosis<'a> {
             .map_or(&[], |held| &held.waits)
     }
 
-    /// The topic itself and its producers.
+    /// Examines the topic itself and its producers.
     fn publishing(&mut self, topic: &Topic, commits: &CommitLog) {
         let filter = &self.query.filter;
         let refusal = self.refusal(topic, commits);
         let segment = self.cx.metadata.segment_id(&topic.name);
-        // The producer that is asked about may be missing just because its topic refuses it.
+        // The producer named in the query may be absent precisely because the topic rejects it.
         if filter.producer.is_none() || filter.topic.is_some() && refusal.is_some() {
             let unused = topic.producers.is_empty()
                 && topic.subs.is_empty()
@@ -372,7 +381,7 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// Why the topic refuses all producers.
+    /// Returns the reason why the topic rejects all producers, if any.
     fn refusal(&self, topic: &Topic, commits: &CommitLog) -> Option<Wait> {
         if !topic.is_persistent() {
             return None;
@@ -392,7 +401,7 @@ impl<'a> Diagnosis<'a> {
         for wait in &mut waits {
             self.explain_rate(topic, wait);
             if wait.cause == Cause::LogBuffer {
-                // The full shard may be another than this topic's.
+                // The shard whose log buffer is full may not be this topic's shard.
                 wait.usage = Some(commits.usage()).filter(|usage| usage.value > usage.limit / 2);
             }
         }
@@ -402,8 +411,8 @@ impl<'a> Diagnosis<'a> {
         waits
     }
 
-    /// Adds to the hold of a connection which publish rate is exhausted. If none of this topic is, another topic on the
-    /// connection holds it.
+    /// Adds the exhausted publish rate limit to the finding for a paused connection. If none of
+    /// this topic's limits is exhausted, another topic on the connection caused the pause.
     fn explain_rate(&self, topic: &Topic, wait: &mut Wait) {
         let shared = &self.limits.publish;
         let exhausted = match wait.cause {
@@ -439,7 +448,7 @@ impl<'a> Diagnosis<'a> {
         }
     }
 
-    /// A replicator. Its consumer is the broker's own, and is not shown.
+    /// Examines a replicator. Its consumer is internal to the broker and is not reported.
     fn replicator(&mut self, topic: &Topic, sub: &Subscription, cluster: &str) {
         let (filter, now) = (&self.query.filter, self.now);
         if filter.consumer.is_some() {
@@ -462,7 +471,7 @@ impl<'a> Diagnosis<'a> {
         );
     }
 
-    /// A subscription and its consumers.
+    /// Examines a subscription and its consumers.
     fn subscription(&mut self, topic: &Topic, sub: &Subscription, commits: &CommitLog) {
         let (filter, now) = (&self.query.filter, self.now);
         self.examined += sub.consumers.len();
@@ -491,7 +500,8 @@ impl<'a> Diagnosis<'a> {
             let is_held =
                 |waits: &[Wait]| waits.iter().any(|wait| wait.severity < Severity::Waiting);
             if is_held(&waits) || backlog.misses_acks_of(consumer, now) {
-                // The permits and acks that it owes may be in a connection that is not read.
+                // The consumer's missing FLOWs and ACKs may be stuck in a connection that the
+                // broker has stopped reading.
                 waits.extend(self.holds(consumer.client).iter().map(for_consumer));
             }
             if is_held(&waits) {

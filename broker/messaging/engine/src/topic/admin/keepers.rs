@@ -1,4 +1,4 @@
-//! What keeps most of a topic's entries from being deleted.
+//! Finds what prevents most of a topic's entries from being deleted (the topic's *keeper*).
 
 use vela_log::summary::{Summary, backlog_size};
 use vela_log::{CursorRole, Position};
@@ -14,7 +14,8 @@ use crate::topic::lifetime::readers;
 use crate::topic::lifetime::retention::{self, WORTH_FREEING};
 use crate::topic::transactions::report;
 
-/// The keeper of a loaded topic, unless that is small.
+/// Returns what retains most of a loaded topic's data, or `None` if the topic is too small to
+/// matter.
 pub(super) fn of(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> Option<Cause> {
     let (state, ledgers) = (&topic.state, &topic.state.ledgers);
     let view = topic.view().map_or(0, |view| view.bytes);
@@ -34,7 +35,8 @@ pub(super) fn of(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> 
         .min_by_key(|it| it.mark_delete(state))
         .filter(holds_most);
     let is_retained = retention::applied(cx, &topic.name).keeps(0, 0);
-    // Beside durable subscriptions, a reader keeps only what they have acknowledged out of order.
+    // If there are durable subscriptions, a reader retains only the entries that they have
+    // acknowledged out of order.
     let reader_counts = match holder {
         Some(sub) => !is_most(backlog_size(sub.acks(state), ledgers, topic.confirmed)),
         None => !retention::is_subscribed(topic),
@@ -59,7 +61,7 @@ pub(super) fn of(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> 
     (bytes + view >= WORTH_FREEING).then_some(Cause::Kept(keeper, bytes + view))
 }
 
-/// The keeper of an idle topic that is not small, from its summary.
+/// Returns what retains most of an unloaded topic's data, based on its summary.
 pub(super) fn of_idle(name: &TopicName, it: &Summary, cx: &Context) -> Cause {
     let is_most = |part: u64| part > it.bytes / 2;
     let keeper = match is_most(it.held_bytes) {
@@ -76,7 +78,8 @@ pub(super) fn of_idle(name: &TopicName, it: &Summary, cx: &Context) -> Cause {
     Cause::Kept(keeper, it.bytes)
 }
 
-/// Bytes that the ledgers count although merges remove them, about.
+/// Estimates the bytes that the ledgers still count although storage merges purge them as
+/// acknowledged.
 fn purged_bytes(
     topic: &Topic,
     slowest: &Subscription,
@@ -110,12 +113,12 @@ fn of_subscription(sub: &Subscription) -> Keeper {
     }
 }
 
-/// Why entries that no client needs may stay.
+/// The possible reasons why entries that no client needs are still stored.
 #[derive(Copy, Clone)]
 struct Unneeded {
     is_retained: bool,
     in_grace: bool,
-    /// Most are in closed ledgers, and there is no durable subscription.
+    /// Whether most entries are in closed ledgers and the topic has no durable subscription.
     is_unclaimed: bool,
     is_terminated: bool,
 }

@@ -1,4 +1,4 @@
-//! What a topic counts and measures, for metrics.
+//! Collects a topic's counters and gauges for metrics.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -20,19 +20,20 @@ use crate::topic::reads::publish_time;
 use crate::topic::transactions::report;
 use crate::topic::{Counters, Topic, compaction, replication};
 
-/// What finding an entry costs, in the units of a [`PageBudget`].
+/// Cost of locating an entry, in the units of a [`PageBudget`].
 const FINDING: usize = 8;
-/// Ledgers of a backlog that cost one unit.
+/// Number of a backlog's ledgers that cost one unit of the page budget.
 const LEDGERS: usize = 8;
 
-/// What is left for a page of metrics. A topic, a subscription and a client each cost one unit.
+/// The remaining work budget for one page of metrics. A topic, a subscription and a client each
+/// cost one unit.
 pub(crate) struct PageBudget {
     pub(crate) left: usize,
-    /// Blocks that may still be read for the ages of backlogs.
+    /// The number of storage blocks that may still be read to determine backlog ages.
     pub(crate) reads: usize,
-    /// The blocks that were requested for that, and the subscription that each is for.
+    /// The subscriptions for which a block was requested to determine the backlog age.
     pub(crate) requested: Vec<(TopicKey, SubscriptionKey)>,
-    /// Producers and consumers are listed one by one.
+    /// Whether producers and consumers are listed individually.
     pub(crate) clients: bool,
     pub(crate) now: Now,
 }
@@ -51,7 +52,7 @@ pub(super) fn delivered(topic: &Topic) -> (u64, u64) {
     })
 }
 
-/// What the topic has counted since the last call, for the totals of its namespace.
+/// Returns the topic's traffic since the last call, for its namespace's totals.
 pub(crate) fn take_traffic(topic: &mut Topic, now: Now) -> Totals {
     let (messages_out, bytes_out) = delivered(topic);
     let totals = Totals {
@@ -64,7 +65,8 @@ pub(crate) fn take_traffic(topic: &mut Topic, now: Now) -> Totals {
     totals.since(std::mem::replace(&mut topic.counters.reported, totals))
 }
 
-/// Begins to count anew, as an unload does. The topic has no clients, and its traffic was just taken.
+/// Resets the topic's counters, as an unload does. The topic must have no clients, and its traffic
+/// must have just been collected.
 pub(crate) fn reset(topic: &mut Topic, now: Now) {
     topic.counters = Counters::default();
     report::reset(topic);
@@ -72,12 +74,13 @@ pub(crate) fn reset(topic: &mut Topic, now: Now) {
         sub.sent_to_departed = (0, 0);
         (sub.flowed, sub.advanced, sub.expired) = Default::default();
     }
-    // Evictions are not reset, and were reported.
+    // The eviction count is not reset, so mark it as already reported.
     take_traffic(topic, now);
 }
 
-/// Takes the age of a backlog from entries that have just been read. A busy cache does not keep them until the next
-/// scrape. Adds the entry to `used`. False if they were others than the first of the backlog.
+/// Records the age of a backlog from entries that were just read, because a busy cache may evict
+/// them before the next scrape. Adds the entry to `used`. Returns `false` if the backlog's first
+/// entry was not among them.
 pub(crate) fn note_age(
     topic: &mut Topic,
     commits: &mut CommitLog,
@@ -234,7 +237,7 @@ fn of_subscription(
         0 => 0,
         _ => ledgers.entries_between(acks.mark_delete(), Position::LATEST),
     };
-    // A reader keeps nothing stored.
+    // A reader has no durable cursor and retains no storage.
     let backlog_size = sub
         .cursor
         .map_or(0, |_| backlog_size(acks, ledgers, confirmed));
@@ -318,7 +321,8 @@ pub(super) fn first_of_backlog(sub: &Subscription, state: &TopicState) -> Option
     acks.next_unacked(&state.ledgers, acks.mark_delete())
 }
 
-/// When `first` was published, which the subscription remembers; 0 if its block has to be read first.
+/// Returns the publish time of entry `first` and caches it in the subscription, or returns 0 if its
+/// block must be read first.
 fn read_oldest(
     sub: &mut Subscription,
     first: Position,

@@ -1,4 +1,4 @@
-//! Requests of the admin API about one topic. Its shard creates and deletes it.
+//! Handles admin API requests for one topic. Creating and deleting the topic is left to its shard.
 
 pub(crate) mod diagnosis;
 mod keepers;
@@ -21,7 +21,7 @@ use crate::admin::{Answer, CompactionStatus, Responder, SubscriptionRequest, Top
 use crate::commit::BROKEN;
 use crate::subscription::roles;
 
-/// Why a topic refuses a request, if it does.
+/// Returns the error response if the topic rejects the request.
 pub(crate) fn refusal(topic: &Topic, request: &TopicRequest) -> Option<Answer> {
     // Whether the request is about entries or cursors, and whether it changes the topic.
     let (needs_log, changes) = match request {
@@ -202,7 +202,8 @@ fn compact(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
     topic.answer_after_commit(cx, responder, answer);
 }
 
-/// Success is reported once the switch to the new view is committed; anything else even if the log is stuck.
+/// Responds with the compaction status. Success is reported only after the switch to the new
+/// compacted view is committed; any other status is reported immediately, even if the log is stuck.
 fn compaction_status(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
     let status = compaction::status(topic);
     match status == CompactionStatus::Succeeded {
@@ -211,7 +212,7 @@ fn compaction_status(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Re
     }
 }
 
-/// The n-th visible entry from one end, counted from 1.
+/// Returns the n-th visible entry from the start or the end of the topic, counted from 1.
 fn nth_entry(topic: &Topic, earliest: bool, number: u64) -> Option<Position> {
     let entries = topic.visible_entries();
     let number = number.max(1).min(entries);
@@ -270,7 +271,7 @@ fn truncate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) 
     read(topic, cx, responder, AdminRead::Truncate(last));
 }
 
-/// Ends a truncation: the entries up to `last` are confirmed, and their ledgers closed.
+/// Completes a truncation once the entries up to `last` are committed and their ledgers are closed.
 pub(super) fn finish_truncation(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -1,4 +1,4 @@
-//! The properties that the admin API gives a topic.
+//! Topic properties that are set through the admin API.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,10 @@ use crate::cost;
 use crate::topic::footprint::Size;
 use crate::topic::{Topic, TopicContext};
 
-/// The prefix of their names in the log, where the broker keeps named values of its own too.
+/// Key prefix of user-defined topic properties in the log, which separates them from the broker's
+/// internal properties.
 const PROPERTY: &str = "property/";
-/// Bytes of all properties of a topic, keys and values: as much as one request carries.
+/// Maximum total bytes of a topic's property keys and values; equal to what one request can carry.
 const PROPERTIES_MAX: usize = 1 << 20;
 
 /// The properties of a topic.
@@ -24,7 +25,7 @@ pub(super) fn of(state: &TopicState) -> BTreeMap<String, String> {
     own.collect()
 }
 
-/// The memory that they take.
+/// Returns the memory of the topic's user-defined properties, in bytes.
 pub(crate) fn bytes(state: &TopicState) -> u64 {
     let own = state
         .properties

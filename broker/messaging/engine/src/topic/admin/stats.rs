@@ -140,7 +140,7 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
             consumed: topic
                 .visible_entries()
                 .saturating_sub(acks.backlog(ledgers, topic.confirmed)),
-            // Up to the position that is read next, as Pulsar counts.
+            // Count up to and including the next read position, as Pulsar does.
             since_first_unacked: ledgers
                 .entries_between(mark_delete, sub.read)
                 .saturating_add(1),
@@ -173,7 +173,8 @@ pub(super) fn internal(topic: &Topic, cx: &TopicContext<'_>) -> InternalStats {
     }
 }
 
-/// As in Pulsar, the active consumer and the owners of keys are shown for persistent topics only.
+/// Fills in a subscription's statistics. As in Pulsar, the active consumer and the key hash ranges
+/// are shown only for persistent topics.
 fn of_subscription(
     sub: &mut Subscription,
     stats: &mut SubscriptionStats,
@@ -208,7 +209,7 @@ fn of_subscription(
         if let Some(keys) = &mut keys {
             let own = keys.consumers.remove(&index).unwrap_or_default();
             each.key_ranges = Some(own.ranges);
-            // Sticky ranges and out-of-order delivery do not drain.
+            // Hashes never drain with STICKY ranges or with out-of-order delivery.
             each.drains = keys.mode == Mode::AutoSplit.name() && !keys.allow_out_of_order;
             let drains = own.draining.iter();
             each.draining = drains
@@ -266,7 +267,8 @@ fn of_consumer(consumer: &mut Consumer, unacked: u64, now: Now) -> ConsumerStats
     }
 }
 
-/// The entries to read for statistics with the age of each backlog.
+/// Returns the read request for each backlog's oldest entry, whose publish time the statistics
+/// need.
 pub(super) fn oldest_entries(topic: &Topic) -> AdminRead {
     let first = topic.subs.values(roles::any).filter_map(|sub| {
         let position = super::metrics::first_of_backlog(sub, &topic.state)?;
@@ -275,7 +277,8 @@ pub(super) fn oldest_entries(topic: &Topic) -> AdminRead {
     AdminRead::Stats(first.collect())
 }
 
-/// The statistics, once the publish times of those entries are read.
+/// Reads the publish times of the backlogs' oldest entries and returns the statistics, or `None`
+/// while a read is pending.
 pub(crate) fn with_oldest(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -15,10 +15,11 @@ use crate::topic::reads::{self, AdminRead, AfterSearch, AgeSearch, BacklogScan, 
 use crate::topic::replication::{FOREIGN_ID, cursors, is_foreign};
 use crate::topic::{Topic, TopicContext, replicated_subscriptions, segment};
 
-/// The largest batch within which a cursor can be put: as many messages as the ack sets of clients have bits.
+/// Largest batch size for which a cursor can be reset to a position inside the batch; equal to the
+/// maximum number of bits in a client's ack set.
 const WITHIN_MAX: u32 = 64 * 1024;
 
-/// The names of a topic's subscriptions. Replicators are none.
+/// Returns the names of the topic's subscriptions, excluding replicators.
 pub(super) fn names(topic: &Topic) -> Vec<String> {
     let all = topic.sub_names.iter();
     let shown = all.filter(|(_, key)| roles::visible(topic.subs[**key].role));
@@ -69,7 +70,8 @@ pub(super) fn handle(
         (None, SubscriptionRequest::Peek(_)) => {
             topic.create_durable(cx, &name, Position::EARLIEST, &[])
         }
-        // The record of an earlier attempt may not be committed yet.
+        // The deletion record of an earlier attempt may not be committed yet, so wait for the
+        // commit.
         (None, SubscriptionRequest::Delete { .. }) => {
             return topic.answer_after_commit(cx, responder, Answer::NoSubscription);
         }
@@ -149,11 +151,13 @@ fn skip_all(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) 
     });
 }
 
-/// What a request would add to the topic, if it has to be admitted.
+/// Returns the memory that the request would add to the topic, or `None` if the request needs no
+/// admission check.
 fn growth(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<Size> {
     use SubscriptionRequest::{Create, Peek, SetProperties};
     match (topic.sub_names.get(name), request) {
-        // A step in the growth of a partitioned topic, which was admitted as a whole and must not stop halfway.
+        // This request is one step of adding partitions, which was admitted as a whole and must not
+        // stop halfway.
         (None, Create { create_topic, .. }) if !create_topic && topic.name.partition() >= 0 => None,
         (None, Create { properties, .. }) => Some(Size::subscription(name, properties)),
         (None, Peek(_)) => Some(Size::subscription(name, &[])),
@@ -256,7 +260,7 @@ fn create(
     if let Err(text) = topic.check_subscription_limit() {
         return cx.engine.answer(responder, Answer::Conflict(text));
     }
-    // A policy that was just applied may have created the subscription of compaction.
+    // A policy that was just applied may have created the compaction subscription.
     if topic.sub_names.contains_key(&name) {
         return topic.answer_after_commit(cx, responder, Answer::Exists);
     }
@@ -267,7 +271,7 @@ fn create(
     }
 }
 
-/// Acknowledges everything on every subscription of an application.
+/// Clears the backlog of every application subscription.
 pub(super) fn clear_backlogs(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
     let mut answer = Answer::Done;
     for key in topic.subs.keys(roles::of_applications) {
@@ -281,12 +285,14 @@ pub(super) fn clear_backlogs(topic: &mut Topic, cx: &mut TopicContext<'_>, respo
     topic.answer_after_commit(cx, responder, answer);
 }
 
-/// Whether a request applies to a subscription. Any consumer may send one without a name, so that spares replicators.
+/// Returns whether a request applies to a subscription. Any consumer may send a request without a
+/// subscription name, so such a request skips replicators.
 fn is_selected(sub: &Subscription, only: Option<&str>) -> bool {
     only.map_or(roles::of_applications(sub.role), |name| name == sub.name)
 }
 
-/// Begins to search the start of one subscription's backlog, or of all, for entries from before a time.
+/// Starts searching one subscription's backlog, or all backlogs, for entries older than
+/// `before_ms`, in order to expire them.
 pub(super) fn expire_before(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -303,7 +309,7 @@ pub(super) fn expire_before(
     read(topic, cx, responder, AdminRead::Expire(search, only));
 }
 
-/// Expires what that search has found: the entries up to `to`.
+/// Expires the entries up to `to`, which the search by age has found.
 pub(crate) fn expire(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -351,8 +357,9 @@ pub(crate) fn reset(
     topic.answer_after_commit(cx, responder, Answer::Done);
 }
 
-/// The mark-delete position and the ack set that make a message the next one, which may be within a batch. `None` while
-/// its entry is read from disk; an error if its batch is too large.
+/// Returns the mark-delete position and ack set that make `target` the next message, which may be
+/// inside a batch. Returns `None` while its entry is being read from disk, and an error if its
+/// batch is too large.
 pub(crate) fn locate(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
@@ -389,7 +396,7 @@ fn nth_unacked(topic: &Topic, key: SubscriptionKey, number: u64) -> Option<Posit
     }
     let acks = topic.subs[key].acks(&topic.state);
     let ledgers = &topic.state.ledgers;
-    // The lowest rank up to which so many are unacknowledged.
+    // Binary search for the lowest entry index up to which `number` entries are unacknowledged.
     let (mut low, mut high) = (0, ledgers.entries());
     while low < high {
         let middle = low.midpoint(high);
@@ -401,7 +408,8 @@ fn nth_unacked(topic: &Topic, key: SubscriptionKey, number: u64) -> Option<Posit
     topic.position_at(low)
 }
 
-/// The ack set (bit 1 = open) of a batch of `count` whose messages below `next` are not to be delivered.
+/// Returns the ack set for a batch of `count` messages in which the messages below index `next` are
+/// acknowledged. Set bits are unacknowledged.
 fn open_from(next: u64, count: u64) -> Vec<i64> {
     let mut words = vec![0_i64; usize::try_from(count.div_ceil(64)).unwrap_or(0)];
     for index in next..count {

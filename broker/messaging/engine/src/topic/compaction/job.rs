@@ -1,4 +1,5 @@
-//! One compaction of a topic: as many passes as its keys need, each when the core's compactor gives it a turn.
+//! One compaction of a topic. It runs as many passes as its number of keys requires, each when the
+//! core's compactor schedules it.
 
 use vela_base::invariant::broken;
 use vela_log::Position;
@@ -22,7 +23,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Deletes its unfinished view.
+    /// Abandons the compaction and deletes its unfinished compacted view.
     pub(super) fn abandon(self, commits: &mut CommitLog) {
         if let Some(pass) = self.pass {
             delete_companion(commits, pass.new.companion);
@@ -67,7 +68,7 @@ pub(crate) fn cancel(topic: &mut Topic, cx: &mut TopicContext<'_>, error: &str) 
     }
 }
 
-/// Continues the compaction, if it is this topic's turn.
+/// Continues the compaction if the core's compactor has scheduled this topic.
 pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let Some(budget) = cx.limits.compactor.budget_for(topic.key, cx.now) else {
         return;
@@ -80,7 +81,8 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         Ok(target) => {
             cx.limits.compactor.remove(topic.key);
             match topic.has_uncompacted(target) {
-                // Other topics have their turn between two passes.
+                // Go to the back of the queue, so that other topics are compacted between two
+                // passes.
                 true => cx.limits.compactor.enqueue(topic.key),
                 false => finish(topic, cx, CompactionStatus::Succeeded),
             }
@@ -92,7 +94,8 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Takes a pass as far as it gets. At its end, switches to its view and returns the target of the job.
+/// Advances the current compaction pass as far as possible. When the pass completes, switches to
+/// its compacted view and returns the job's target position.
 fn run_pass(
     topic: &mut Topic,
     cx: &mut Context,

@@ -1,4 +1,5 @@
-//! A topic's part in compaction: its view, the subscription that keeps what is not in the view yet, and statistics.
+//! A topic's compaction state: its compacted view, the subscription that retains entries not yet
+//! compacted, and statistics.
 
 mod job;
 
@@ -17,30 +18,32 @@ use crate::keys::SubscriptionKey;
 use crate::subscription::roles;
 use crate::time::Now;
 
-/// The state of a topic that has a view, or was asked to make one.
+/// The compaction state of a topic that has a compacted view or was asked to build one.
 #[derive(Default)]
 pub(super) struct Compaction {
     view: Option<View>,
-    /// The compaction that runs or waits for its turn.
+    /// The compaction that is running or queued.
     job: Option<Job>,
     status: CompactionStatus,
     stats: CompactionStats,
     meters: Meters,
 }
 
-/// The view of a topic, for callers that borrow other fields of the topic too.
+/// Returns the topic's compacted view. Takes only the field, for callers that also borrow other
+/// fields of the topic.
 #[inline]
 pub(super) fn view_of(compaction: &Option<Box<Compaction>>) -> Option<&View> {
     compaction.as_ref()?.view.as_ref()
 }
 
-/// The subscription of compaction, if the topic has it.
+/// Returns the topic's compaction subscription, if it exists.
 pub(super) fn subscription(topic: &Topic) -> Option<SubscriptionKey> {
     let key = topic.sub_names.get(SUBSCRIPTION).copied();
     key.filter(|key| topic.subs[*key].is_compaction())
 }
 
-/// From now on entries stay until they are compacted. `None` if a reader has the name of the subscription.
+/// Creates the compaction subscription if needed, so that entries are retained until they are
+/// compacted. Returns `None` if a reader uses that subscription name.
 pub(super) fn ensure_subscription(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -80,7 +83,7 @@ pub(super) fn is_running(topic: &Topic) -> bool {
     topic.compaction.as_ref().is_some_and(|it| it.job.is_some())
 }
 
-/// The companion that has the topic's view.
+/// Returns the id of the hidden companion topic that stores this topic's compacted view.
 pub(crate) fn companion(topic: &Topic) -> Option<TopicId> {
     topic.view().map(|view| view.companion)
 }
@@ -94,7 +97,8 @@ fn load_view<'a>(topic: &mut Topic, find: impl FnOnce(&str) -> Option<&'a TopicS
     }
 }
 
-/// Gives a topic that was idle the view among its companions, and deletes the others.
+/// When an idle topic is loaded, finds its compacted view among its hidden companion topics and
+/// deletes the other companions.
 pub(crate) fn claim_view(topic: &mut Topic, commits: &mut CommitLog, companions: &[TopicId]) {
     let mut states = companions
         .iter()
@@ -108,8 +112,9 @@ pub(crate) fn claim_view(topic: &mut Topic, commits: &mut CommitLog, companions:
     }
 }
 
-/// Gives the topics of a recovered shard their views, and deletes what interrupted compactions have left. Returns the
-/// idle topics with their companions, which stay for [`claim_view`].
+/// Attaches the compacted views to the topics of a recovered shard, and deletes the leftovers of
+/// interrupted compactions. Returns (idle topic, companion topic) pairs, which are kept for
+/// [`claim_view`].
 pub(crate) fn load_views<'a>(
     topics: impl Iterator<Item = &'a mut Topic>,
     commits: &mut CommitLog,
@@ -138,7 +143,8 @@ pub(crate) fn load_views<'a>(
     idle
 }
 
-/// Compacts a topic again if its view has lost entries to a repair, since its last message may be among them.
+/// Compacts a topic again if a repair has removed entries from its compacted view, since the view's
+/// last message may be among them.
 pub(super) fn renew_if_repaired(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if topic
         .view()
@@ -159,7 +165,7 @@ pub(super) fn check_threshold(topic: &mut Topic, cx: &mut TopicContext<'_>) {
             topic.readable(),
         ) > threshold
     {
-        // It is refused only if it runs already.
+        // Ignore the result: the start fails only if a compaction is already running.
         start(topic, cx);
     }
 }
@@ -186,7 +192,8 @@ pub(crate) fn discard_view(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Continues the topic's compaction, and moves subscriptions that lag behind their position in the view.
+/// Continues the topic's compaction, and advances the cursors that lag behind their acknowledgments
+/// in the compacted view.
 #[cold]
 pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     job::poll(topic, cx);

@@ -18,15 +18,17 @@ use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 /// Why the broker closes consumers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Disconnect {
-    /// The cursor moves, and they reconnect. The inactive consumers of a Failover subscription stay.
+    /// The cursor is moved, and the consumers reconnect. Inactive consumers of a Failover
+    /// subscription stay connected.
     Seek,
-    /// The topic is unloaded, and all of them reconnect.
+    /// The topic is unloaded, and all consumers reconnect.
     Unload,
-    /// The subscription ends.
+    /// The subscription is deleted.
     End,
 }
 
-/// SEEK: new consumers wait, the connected ones are closed, the cursor moves, and the request is answered.
+/// Handles SEEK: makes new consumers wait, closes the connected ones, moves the cursor and
+/// responds.
 pub(crate) fn seek(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -70,7 +72,8 @@ pub(crate) fn seek(
     }
 }
 
-/// A seek to an id whose batch indexes may count other messages than this consumer gets. It goes to the beginning of the entry.
+/// Handles a seek to an id whose batch index may refer to a differently filtered batch than this
+/// consumer receives. Seeks to the start of the entry.
 pub(crate) fn seek_unmapped(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -93,7 +96,7 @@ pub(crate) fn seek_unmapped(
     );
 }
 
-/// The same with an ack set that is about the stored entry.
+/// Handles a seek whose ack set, if any, refers to the batch indexes of the stored entry.
 pub(crate) fn seek_stored(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -156,7 +159,8 @@ pub(crate) fn finish_seek(
     end_seek(topic, cx, key);
 }
 
-/// Moves a cursor for an application or an operator: what it passes counts as acknowledged in other clusters too.
+/// Runs `change`, which moves a cursor on behalf of an application or an operator. For a replicated
+/// subscription, the skipped entries count as acknowledged in the other clusters too.
 pub(crate) fn consuming(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -170,7 +174,7 @@ pub(crate) fn consuming(
     }
 }
 
-/// Ends a seek, done or not.
+/// Ends a seek, whether or not it succeeded, and admits the consumers that waited for it.
 pub(crate) fn end_seek(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let waiting = topic.subs[key].end_seek();
     topic.mark_dirty(cx.dirty);

@@ -1,4 +1,4 @@
-//! Dispatch and acknowledgment, as far as they concern the topic and the limits of the core.
+//! The topic-level parts of dispatch and acknowledgment, including the per-core limits.
 
 use vela_base::invariant::subtract;
 use vela_log::Position;
@@ -50,7 +50,8 @@ fn set_delay_timer(
     }
 }
 
-/// Has the delayed messages of a subscription looked at in time, or when memory is short.
+/// Schedules a subscription's next check for due delayed messages, and registers it to release
+/// memory if memory becomes short.
 #[inline]
 fn plan_delayed(
     sub: &mut Subscription,
@@ -67,7 +68,8 @@ fn plan_delayed(
     }
 }
 
-/// Has a subscription measured again later, if it is paused or has leftovers. Its trials end by a timer too.
+/// Sets the subscription's timers: one to measure its memory again if it is paused or still has
+/// collections to free, and one to unblock consumers that hold a suspected poison message.
 fn set_memory_timer(
     sub: &mut Subscription,
     (topic, key): (TopicKey, SubscriptionKey),
@@ -83,7 +85,8 @@ fn set_memory_timer(
 }
 
 impl Topic {
-    /// Delivers what the consumers of some subscriptions have permits for.
+    /// Dispatches entries on the subscriptions selected by `which`, as far as their consumers have
+    /// permits.
     pub(crate) fn dispatch(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -102,7 +105,7 @@ impl Topic {
         self.dispatch_stored(cx, which);
     }
 
-    /// Gives each of these subscriptions of a persistent topic one pass.
+    /// Runs one dispatch pass on each selected subscription of a persistent topic.
     #[inline(always)]
     fn dispatch_stored(
         &mut self,
@@ -204,8 +207,9 @@ impl Topic {
             .follow_publishes(self.key, subs, totals, cx.now);
     }
 
-    /// A dispatch rate has released a subscription from its queue. It is served at once, because the tokens that it
-    /// leaves decide whether the next one is released.
+    /// Resumes a subscription that a dispatch rate limiter has released from its queue. The
+    /// subscription is served immediately, because the remaining tokens decide whether the next one
+    /// is released.
     pub(crate) fn resume_throttled(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         if let Some(throttle) = &mut self.subs[key].throttle {
             throttle.queued = None;
@@ -213,7 +217,7 @@ impl Topic {
         self.dispatch(cx, |each| each == key);
     }
 
-    /// A consumer's session has written delivered bytes.
+    /// Records that a consumer's connection has written `bytes` dispatched bytes to its socket.
     #[inline]
     pub(crate) fn written(
         &mut self,
@@ -229,7 +233,8 @@ impl Topic {
         }
     }
 
-    /// The pool of output has woken a consumer, which may have left since. Only its subscription is served.
+    /// Resumes dispatch to a consumer for which output pool memory has become available. The
+    /// consumer may have left meanwhile. Only its subscription is dispatched.
     pub(crate) fn resume_consumer(&mut self, cx: &mut TopicContext<'_>, who: Recipient) {
         let (_, key, consumer) = who;
         if let Some(sub) = self.subs.find_mut(key)
@@ -241,7 +246,8 @@ impl Topic {
         }
     }
 
-    /// Gives a consumer the permits that it does not return for an entry that it has discarded.
+    /// Refunds the permits that a consumer does not return for a batch that it has discarded as
+    /// unreadable.
     #[cold]
     pub(crate) fn refund(
         &mut self,
@@ -260,7 +266,7 @@ impl Topic {
         self.mark_dirty(cx.dirty);
     }
 
-    /// Delayed messages of a subscription may be due.
+    /// Handles the timer that fires when a subscription's delayed messages may be due.
     pub(crate) fn on_delay_timer(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -281,7 +287,8 @@ impl Topic {
         }
     }
 
-    /// ACK. Returns the error for its response, if any. On a non-persistent topic it is only counted.
+    /// Handles an ACK and returns the error for its response, if any. On a non-persistent topic the
+    /// ACK is only counted.
     pub(crate) fn ack(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -333,7 +340,7 @@ impl Topic {
         done.refusal
     }
 
-    /// REDELIVER_UNACKNOWLEDGED_MESSAGES. A non-persistent topic has nothing to deliver again.
+    /// Handles REDELIVER_UNACKNOWLEDGED_MESSAGES. A non-persistent topic has nothing to redeliver.
     pub(crate) fn redeliver(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -349,7 +356,8 @@ impl Topic {
         }
     }
 
-    /// Updates a subscription's redelivery counts, and its part in the core's limits and in the account, after a change.
+    /// After a change to a subscription, updates its redelivery counts, its share of the core's
+    /// unacked-message total, and its memory charge.
     pub(crate) fn count_unacked(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         if !self.subs[key].uncounted.is_empty() {
             let (subs, mut log) = self.subscriptions(cx.commits);
@@ -359,7 +367,7 @@ impl Topic {
         self.charge_subscription(cx, key);
     }
 
-    /// Charges what a subscription holds, and pauses or resumes it.
+    /// Updates a subscription's memory charge, and pauses or resumes the subscription accordingly.
     pub(crate) fn charge_subscription(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         let sub = &mut self.subs[key];
         let resumes = memory::measure(sub, &self.state, &cx.engine.account, &self.name);
@@ -369,7 +377,8 @@ impl Topic {
         }
     }
 
-    /// The subscription may have been deleted.
+    /// Handles the timer that unblocks consumers holding a suspected poison message. The
+    /// subscription may have been deleted.
     pub(crate) fn on_trial_timer(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         if let Some(sub) = self.subs.find_mut(key) {
             sub.losses.iter_mut().for_each(|it| it.end_timer());
@@ -379,7 +388,7 @@ impl Topic {
         }
     }
 
-    /// Measures a subscription again, unless it was deleted.
+    /// Measures a subscription's memory again, unless the subscription was deleted.
     pub(crate) fn on_memory_timer(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         if let Some(sub) = self.subs.find_mut(key) {
             sub.memory.end_timer();
@@ -387,7 +396,8 @@ impl Topic {
         }
     }
 
-    /// Updates the core's count of unacknowledged messages after a change, and releases subscriptions that it stopped.
+    /// Updates the core's count of unacknowledged messages after a change, and resumes
+    /// subscriptions that the broker-wide limit had stopped.
     #[inline]
     fn settle_unacked(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         let sub = &mut self.subs[key];

@@ -18,7 +18,7 @@ pub(super) fn elect(
     newcomer: Option<ClientRef>,
 ) {
     let settings = &cx.engine.settings;
-    // Without a cursor nothing is delivered twice, so there is nothing to wait for.
+    // A non-persistent topic never redelivers, so no failover delay is needed.
     let delay = match topic.is_persistent() {
         true => settings.active_consumer_failover_delay_time_millis,
         false => 0,
@@ -43,7 +43,8 @@ pub(super) fn elect(
     }
 }
 
-/// Serves the consumer that was elected for the time `at`. The subscription may have lost all consumers meanwhile.
+/// Starts delivery to the consumer whose failover delay ends at `at`. The subscription may have
+/// lost all consumers meanwhile.
 pub(crate) fn activate(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

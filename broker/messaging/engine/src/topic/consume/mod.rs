@@ -45,7 +45,7 @@ pub(crate) fn new_dispatcher(cx: &Context, open: &OpenConsumer) -> Result<Dispat
     })
 }
 
-/// What a consumer brings to its subscription.
+/// Builds the dispatcher and the message filters that a SUBSCRIBE requests.
 fn parts_of(
     topic: &Topic,
     cx: &TopicContext<'_>,
@@ -56,7 +56,8 @@ fn parts_of(
     Ok((dispatcher, selectors::admit(topic, cx, open)?))
 }
 
-/// Reports to its session a consumer that was closed without CLOSE_CONSUMER.
+/// Notifies a consumer's session that the consumer was closed without a CLOSE_CONSUMER from the
+/// client.
 fn notify_closed(cx: &mut Context, client: ClientRef, by_broker: bool) {
     let closed = ClientEvent::ConsumerClosed {
         request_id: None,
@@ -70,7 +71,7 @@ fn is_reached(count: usize, limit: u32) -> bool {
 }
 
 impl Topic {
-    /// SUBSCRIBE.
+    /// Handles a SUBSCRIBE command.
     pub(super) fn open_consumer(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -241,7 +242,8 @@ impl Topic {
             );
             return Err((ServerError::NotAllowedError, text));
         }
-        // Before the schema is registered, which must not remain of a consumer that is refused.
+        // Check this before the schema is registered, so that a rejected consumer leaves no schema
+        // behind.
         if sub.is_none() && open.durable && !open.create_subscription && self.is_persistent() {
             let text = format!(
                 "Subscription '{subscription}' of {name} does not exist and allowAutoSubscriptionCreation is false"
@@ -256,7 +258,8 @@ impl Topic {
         Ok(())
     }
 
-    /// Whether the topic may have one more subscription. That of compaction does not count.
+    /// Checks that the topic may have one more subscription. The compaction subscription does not
+    /// count toward the limit.
     pub(super) fn check_subscription_limit(&self) -> Result<(), String> {
         let limit = self.limits.unwrap_or_default().subscriptions;
         let internal = usize::from(compaction::subscription(self).is_some());
@@ -269,7 +272,7 @@ impl Topic {
         Ok(())
     }
 
-    /// What the schema registry has to decide about a consumer, if anything.
+    /// Returns the schema registry query needed to admit a consumer, if any.
     fn schema_query(&self, open: &mut OpenConsumer) -> Option<SchemaQuery> {
         let schema = match std::mem::replace(&mut open.schema, OpenSchema::Absent) {
             OpenSchema::Given(schema) => schema,
@@ -278,7 +281,8 @@ impl Topic {
                 return None;
             }
         };
-        // A consumer may define the schema of a topic that is empty and unused. An AUTO_CONSUME consumer is no use.
+        // A consumer may define the schema of a topic that is empty and unused. AUTO_CONSUME
+        // consumers do not count as users.
         let mut consumers = self
             .subs
             .values(roles::visible)
@@ -322,7 +326,8 @@ impl Topic {
                 Position::EARLIEST
             }
             _ if open.earliest => Position::EARLIEST,
-            // Not in the middle of a transaction.
+            // Start at the last readable position, so as not to begin in the middle of an open
+            // transaction.
             _ => self.readable(),
         };
         if open.durable && self.is_persistent() {
@@ -453,14 +458,14 @@ impl Topic {
         let expired =
             |sub: &&Subscription| sub.orphaned_until.is_some_and(|until| until <= cx.now.ms);
         match self.subs.find(key).filter(expired) {
-            // A seek that is still reading ends first.
+            // Wait for a seek that is still reading to finish first.
             Some(sub) if sub.resetting => self.await_reconnect(cx, key, cx.now.ms + ORPHAN_MS),
             Some(_) => self.remove_subscription(cx, key),
             None => {}
         }
     }
 
-    /// Closes the consumers of a subscription from the broker's side, all or all but one.
+    /// Disconnects all consumers of a subscription, except for `except`.
     pub(super) fn disconnect_consumers(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -484,7 +489,7 @@ impl Topic {
         }
     }
 
-    /// UNSUBSCRIBE.
+    /// Handles an UNSUBSCRIBE command.
     pub(super) fn unsubscribe(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -536,7 +541,8 @@ impl Topic {
         self.remove_subscription(cx, key);
     }
 
-    /// Removes a subscription from memory. Consumers that waited for its seek subscribe anew.
+    /// Removes a subscription from memory. Consumers that were waiting for its seek are subscribed
+    /// again.
     pub(super) fn remove_subscription(&mut self, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
         if self.subs.find(key).is_some() {
             self.release_limits(cx, key);
@@ -568,7 +574,8 @@ impl Topic {
         self.reopen(cx, sub.waiting);
     }
 
-    /// Continues the openings that waited for a seek, except those that were closed meanwhile.
+    /// Resumes the SUBSCRIBE requests that waited for a seek, except those whose consumer was
+    /// closed meanwhile.
     fn reopen(&mut self, cx: &mut TopicContext<'_>, waiting: Vec<(ClientRef, Box<OpenConsumer>)>) {
         for (client, open) in waiting {
             if cx.clients.is_suspended(client) {

@@ -1,4 +1,5 @@
-//! A topic's part in selectors: it admits them, and acknowledges what they reject.
+//! The topic's side of message selectors: validates selectors, and acknowledges the messages that
+//! they filter out.
 
 use vela_base::invariant::invariant;
 use vela_proto::ServerError;
@@ -44,8 +45,9 @@ pub(super) fn admit(
     Ok(filters)
 }
 
-/// Another region creates a replicated subscription without its properties. It takes those of an admitted consumer that names a
-/// selector, unless others would lose messages by that.
+/// Gives a replicated subscription the properties of an admitted consumer that specifies a
+/// selector, unless other consumers would lose messages as a result. This is needed because a
+/// subscription created by another region arrives without its properties.
 pub(super) fn adopt(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -90,7 +92,8 @@ pub(crate) fn set_properties(
     Ok(())
 }
 
-/// The selector acts for the consumers, so other regions learn of this as of an ACK.
+/// Acknowledges the messages that selectors have filtered out. Selectors act on behalf of the
+/// consumers, so these acks are replicated to other regions like any ACK.
 #[inline(never)]
 pub(crate) fn acknowledge_rejected(
     topic: &mut Topic,
@@ -125,8 +128,9 @@ pub(crate) fn acknowledge_rejected(
     }
 }
 
-/// Finishes a sealed segment for a stream consumer that selects nothing of what is left. Its next acknowledgment is cumulative and
-/// would take those messages, but it gets the segment's children only when the backlog is empty.
+/// Acknowledges the rest of a sealed segment for a stream consumer whose selector matches none of
+/// the remaining messages. Its next cumulative ack would cover them, but it is assigned the child
+/// segments only once this backlog is empty.
 #[cold]
 pub(crate) fn finish_segment(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let is_stream = |it: &Consumer| {

@@ -1,4 +1,4 @@
-//! CONSUMER_STATS.
+//! Handles the CONSUMER_STATS command.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,7 +9,7 @@ use crate::reply;
 use crate::topic::commands::ConsumerRequest;
 use crate::topic::{Topic, TopicContext};
 
-/// Answers with the statistics of the consumer that asks.
+/// Responds with the statistics of the requesting consumer.
 pub(crate) fn answer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -1,33 +1,36 @@
-//! The bytes of a backlog.
+//! Computes the size of a backlog in bytes.
 //!
-//! The index has the size of a topic's entries in each block, and of the sorted entries of each ledger. That is enough
-//! for statistics. Where a quota refuses producers or evicts, the block or piece in which the backlog begins or is cut is
-//! read for the size of each entry.
+//! The index stores only the total size of a topic's entries per log block, and per ledger for
+//! entries in sorted tables. That is precise enough for statistics. When a quota rejects producers
+//! or evicts, the block or table range in which the backlog begins or is cut is read to get the
+//! size of each entry.
 
 use crate::commit::CommitLog;
 use crate::topic::Topic;
 pub(crate) use vela_log::summary::backlog_size;
 use vela_log::{Position, Read, ReadHint};
 
-/// The entries at the start of a backlog that the index counts together with acknowledged ones.
+/// The first entries of a backlog, whose size the index knows only as a total together with
+/// acknowledged entries.
 #[derive(Copy, Clone)]
 pub(super) struct Head {
     /// The mark-delete position.
     from: Position,
-    /// The last of those entries.
+    /// The position of the last entry of the head.
     last: Position,
-    /// `None` until the block was read.
+    /// The exact size of these entries, or `None` until their block has been read.
     bytes: Option<u64>,
 }
 
 impl Head {
-    /// Does it wait for its block?
+    /// Returns whether the block with these entries still has to be read.
     pub(super) fn is_unread(&self) -> bool {
         self.bytes.is_none()
     }
 }
 
-/// The position before the entries that the index counts together with `at`, and the last of them.
+/// Returns the range (exclusive start, inclusive end) of the entries that share one size total with
+/// `at` in the index.
 fn extent_around(topic: &Topic, at: Position) -> Option<(Position, Position)> {
     if let Some(ledger) = topic.state.ledgers.sorted_ledger(at) {
         let last = Position::new(at.ledger, ledger.sorted.entries - 1);
@@ -57,13 +60,15 @@ fn sizes(
     (from.entry + 1..=last.entry).map(size).collect()
 }
 
-/// Could the entries after `from` have `limit` bytes? This adds up whole ledgers, so it is cheap.
+/// Returns whether the entries after `from` could total `limit` bytes. Cheap, because it adds up
+/// whole ledgers.
 pub(super) fn may_reach(topic: &Topic, from: Position, limit: u64) -> bool {
     let from = Position::new(from.ledger, -1);
     topic.state.ledgers.bytes_between(from, Position::LATEST) >= limit
 }
 
-/// Bytes of the entries after `from`. A head that is still unread counts as empty, so it refuses no producer.
+/// Returns the bytes of the entries after `from`. A backlog head that is not read yet counts as
+/// empty, so it causes no producer to be rejected.
 pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<Head>) -> u64 {
     let ledgers = &topic.state.ledgers;
     match head.filter(|head| head.from == from) {
@@ -72,7 +77,8 @@ pub(super) fn bytes_after(topic: &Topic, from: Position, head: Option<Head>) -> 
     }
 }
 
-/// The head of the backlog after `from`, if its size decides whether the backlog reaches `limit`.
+/// Measures the first entries of the backlog after `from`, if their exact size decides whether the
+/// backlog reaches `limit`.
 pub(super) fn measure_head(
     topic: &Topic,
     commits: &mut CommitLog,
@@ -81,7 +87,8 @@ pub(super) fn measure_head(
     known: Option<Head>,
 ) -> Option<Head> {
     let ledgers = &topic.state.ledgers;
-    // After a sort, the index may count later entries together with those of the head.
+    // Once the entries are sorted into a table, the index may total later entries together with
+    // those of the head.
     let is_valid = |head: &Head| {
         let ledger = ledgers.sorted_ledger(head.last);
         head.from == from && ledger.is_none_or(|it| it.sorted.entries == head.last.entry + 1)
@@ -129,7 +136,7 @@ pub(super) fn keeping(topic: &Topic, commits: &mut CommitLog, keep: u64) -> Opti
     let (mut to, mut kept) = (last, after(last));
     let (id, ledgers) = (topic.state.id, &topic.state.ledgers);
     if let Some(ledger) = ledgers.sorted_ledger(last) {
-        // The entry with the last byte that has to go.
+        // Find the entry that contains the last byte to evict.
         let end = ledger
             .sorted
             .bytes

@@ -12,7 +12,7 @@ fn is_search(read: &PendingRead) -> bool {
     matches!(read, PendingRead::Ttl(..))
 }
 
-/// The TTL has changed: the check begins now, as in Pulsar.
+/// Restarts the expiry check immediately after the TTL has changed, as Pulsar does.
 pub(crate) fn restart(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     topic.reads.retain(|read| !is_search(read));
     match super::pause(Check::MessageExpiry, cx.limits) {
@@ -36,13 +36,14 @@ pub(super) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Continues the search, and expires what it has found at its end.
+/// Continues the search for expired entries, and expires them when the search completes.
 pub(crate) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     search: &mut AgeSearch,
 ) -> Progress {
-    // A cursor that was moved back meanwhile stands before entries that the search has not seen.
+    // Abandon the search if a cursor was moved back meanwhile: its backlog now has entries that the
+    // search has not seen.
     if topic.deleting || slowest_subscription(topic).is_none_or(|(_, from)| from < search.from) {
         return Progress::Done;
     }

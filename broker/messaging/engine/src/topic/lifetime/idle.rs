@@ -1,7 +1,8 @@
-//! Whether a periodic check has work for an idle topic, decided from its summary.
+//! Decides from an idle (unloaded) topic's summary whether a periodic check has work for it.
 //!
-//! Nothing is deleted here: a topic that is due is loaded, and gets the same check as any other. So a wrong yes costs a
-//! load. Each yes must be one that the check ends, or the topic would be loaded again and again.
+//! Nothing is deleted here: a topic that is due is loaded and gets the same check as any other, so
+//! a false positive only costs a load. The check must clear every condition that makes a topic due,
+//! or the topic would be loaded again and again.
 
 use vela_config::{OffloadPolicy, QuotaPolicy, ReplicationStart};
 use vela_log::summary::Summary;
@@ -21,11 +22,11 @@ use crate::topic::policies::Limits;
 use crate::topic::replication::cursors;
 use crate::topic::residence::Notes;
 
-/// Whether a check has work for a topic.
+/// Whether a periodic check has work for an idle topic.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Due {
     No,
-    /// Only its state tells. The summary may say the same after the check.
+    /// Only the topic's full state can tell. The summary may give the same answer after the check.
     Perhaps,
     Yes,
 }
@@ -36,23 +37,24 @@ impl From<bool> for Due {
     }
 }
 
-/// What is known of an idle topic.
+/// The information available about a topic that is not loaded.
 pub(crate) struct Idle<'a> {
     pub(crate) summary: Summary,
-    /// The time of its record, monotonic seconds.
+    /// The timestamp of the topic's idle record, in monotonic seconds.
     pub(crate) since: u32,
     pub(crate) notes: &'a Notes,
-    /// It has a compacted view with entries.
+    /// Whether the topic has a non-empty compacted view.
     pub(crate) has_view: bool,
 }
 
 impl Idle<'_> {
-    /// Subscriptions other than that of compaction.
+    /// Returns the number of subscriptions, excluding the compaction subscription.
     fn subscriptions(&self) -> usize {
         (self.summary.cursors as usize).saturating_sub(self.summary.is_compacted.into())
     }
 
-    /// The longest absence of a subscription's consumers, and of a producer, milliseconds.
+    /// Returns the longest time that any subscription has had no consumers, and the longest time
+    /// that any known producer has been disconnected, in milliseconds.
     fn absences(&self, now: Now) -> [u64; 2] {
         let times = self.notes.absences.split_at_checked(self.subscriptions());
         <[&[u32]; 2]>::from(times.unwrap_or_default()).map(|times| {
@@ -61,7 +63,8 @@ impl Idle<'_> {
         })
     }
 
-    /// Whether the backlog may have this age. Until a search has read its first entry, that is as old as its ledger.
+    /// Returns whether the backlog may be older than `seconds`. Until a search has read its first
+    /// entry, that entry is assumed to be as old as its ledger.
     fn is_older_than(&self, seconds: u64, now: Now) -> bool {
         let oldest_ms = match self.notes.oldest_ms {
             0 => self.summary.held_since_ms,
@@ -71,16 +74,18 @@ impl Idle<'_> {
     }
 }
 
-/// The policies of a topic. Those without their own share the rules of their namespace.
+/// The policies that periodic checks apply to an idle topic. Topics without their own policies
+/// share their namespace's rules.
 pub(crate) struct Rules {
     limits: Limits,
     retention: Retention,
     offload: OffloadPolicy,
     quotas: Quotas,
     expiration_minutes: u32,
-    /// Whether other clusters are to get what the topic had before their replicators.
+    /// Whether new replicators start at the earliest entry, so that other clusters also get the
+    /// existing entries.
     replicates_earliest: bool,
-    /// [`inactive::rule`] for a topic that never had entries, and for one that had.
+    /// The result of [`inactive::rule`] for a topic that never had entries, and for one that had.
     inactive: [Option<(u64, bool)>; 2],
 }
 
@@ -101,7 +106,8 @@ impl Rules {
         }
     }
 
-    /// For how many milliseconds a topic may stay as it is before it is deleted; `None` if that is for good.
+    /// Returns how many milliseconds the topic may stay unused before it is deleted, or `None` if
+    /// it is never deleted in its current state.
     pub(crate) fn unused_for_at_most(&self, topic: &Idle<'_>) -> Option<u64> {
         let [empty, other] = self.inactive;
         let (after, caught_up) = if topic.summary.ever_had_entries {
@@ -113,7 +119,8 @@ impl Rules {
         (is_unused && !topic.has_view).then_some(after)
     }
 
-    /// Decides a check. Ledgers that are to be offloaded are added to `offload` where the summary names them.
+    /// Returns whether `check` has work for the topic. Ledgers that are due for offloading are
+    /// added to `offload` directly if the summary identifies them.
     pub(crate) fn due(
         &self,
         check: Check,
@@ -162,8 +169,9 @@ impl Rules {
         topic.summary.has_sequences && (!self.limits.dedup || topic.absences(now)[1] >= timeout)
     }
 
-    /// Whether the newest ledger is to be closed. Its age counts only if closing it frees it or starts a clock: a
-    /// ledger with a backlog can stay open until the topic is used again.
+    /// Returns whether the newest ledger should be closed. Its age counts only if closing it frees
+    /// it or starts the retention or offload period; a ledger with a backlog can stay open until
+    /// the topic is used again.
     fn rolls(&self, it: &Summary, cx: &Context, commits: &CommitLog, now: Now) -> bool {
         let mut policy = roll_policy(cx);
         if let Some(bytes @ 1..) = self.retention.bytes {
@@ -219,7 +227,8 @@ impl Rules {
         Due::No
     }
 
-    /// A quota that refuses producers is applied when one opens, but an age must be known by then.
+    /// Returns whether the backlog quota check has work. A quota that rejects producers is enforced
+    /// when a producer opens, but the backlog's age must be known by then.
     fn exceeds_quota(&self, topic: &Idle<'_>, now: Now) -> Due {
         let evicts = |kind| {
             self.quotas

@@ -32,7 +32,8 @@ pub(super) fn rule(cx: &Context, name: &TopicName, had_entries: bool) -> Option<
     if cx.settings.broker_close_inactive_topics_enabled {
         return (name.domain() == Domain::NonPersistent).then_some((policy.after_ms, false));
     }
-    // A standby has no clients, and must keep its topics and their subscriptions.
+    // A standby cluster has no clients, but must keep its replicated topics and their
+    // subscriptions.
     if name.domain() == Domain::Persistent && cursors::wanted(cx, name).next().is_some() {
         return None;
     }
@@ -59,7 +60,8 @@ fn is_unused(topic: &Topic, caught_up: bool) -> bool {
     {
         return false;
     }
-    // Compaction and replicators keep a topic only by their backlogs.
+    // The compaction subscription and replicators keep a topic in use only while they have a
+    // backlog.
     let is_internal = |sub: &Subscription| match sub.role {
         CursorRole::Durable | CursorRole::Reader => false,
         CursorRole::Compaction => sub.consumers.is_empty(),
@@ -99,12 +101,13 @@ pub(super) fn check_topic(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Fate 
     }
 }
 
-/// How long a subscription of a topic may have no consumer; 0 = forever.
+/// Returns how many minutes a subscription of the topic may be without consumers; 0 means forever.
 pub(crate) fn expiration_minutes(cx: &Context, name: &TopicName) -> u32 {
     cx.policies(name).expiration_minutes
 }
 
-/// Whether a subscription is durable, and has had no consumer for more than so many minutes; 0 = forever.
+/// Returns whether a subscription is durable and has had no consumer for more than `minutes`.
+/// Always `false` if `minutes` is 0.
 pub(crate) fn has_expired(sub: &Subscription, minutes: u32, now: Now) -> bool {
     let is_idle = roles::durable(sub.role) && sub.consumers.is_empty() && !expects_consumers(sub);
     let idle_ms = sub
@@ -125,7 +128,8 @@ pub(super) fn expire_subscriptions(topic: &mut Topic, cx: &mut TopicContext<'_>)
         if !topic.replicators.is_empty()
             && replicated_subscriptions::is_replicated(&topic.state, sub)
         {
-            // Its consumers may be in another cluster. The new time keeps an idle topic from being loaded at each check.
+            // A replicated subscription's consumers may be in another cluster. Resetting the time
+            // also keeps an idle topic from being loaded at every check.
             sub.idle_since = sub.idle_since.map(|_| cx.now.ms);
         }
         if has_expired(sub, minutes, cx.now) {

@@ -14,17 +14,18 @@ use crate::context::Context;
 use crate::limits::CoreLimits;
 use crate::timers::Check;
 
-/// Searches by age of one kind that a core runs at once. They read from disk.
+/// Maximum number of concurrent searches for old entries per core, for each of TTL and backlog
+/// quota. These searches read from disk.
 const MAX_SEARCHES: usize = 64;
-/// Deletions under way at which the check for inactive topics waits.
+/// Number of topic deletions in progress at which the inactive-topic check pauses.
 const MAX_DELETIONS: usize = 64;
 
-/// What the shard has to do with a topic after a check.
+/// The action that the shard must take on a topic after a periodic check.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(crate) enum Fate {
     Keep,
     Delete,
-    /// It leaves memory and keeps its policies.
+    /// The topic is removed from memory, but its policies are kept.
     Close,
 }
 
@@ -49,7 +50,7 @@ pub(crate) fn interval(check: Check, cx: &Context) -> Option<u64> {
                 || metadata.any_policy(|it| it.ttl_seconds > Some(0));
             wanted.then_some(settings.message_expiry_check_interval_ms)
         }
-        // As in Pulsar, it is counted also while there are no quotas.
+        // As in Pulsar, this check runs and is counted even if no quotas are set.
         Check::BacklogQuota => settings.backlog_quota_check_interval_ms,
         Check::SubscriptionExpiry => {
             let wanted = settings.policies.expiration_minutes > 0
@@ -59,7 +60,8 @@ pub(crate) fn interval(check: Check, cx: &Context) -> Option<u64> {
     }
 }
 
-/// For how many milliseconds a check has to pause, because the core runs as many of its jobs as it may.
+/// Returns how many milliseconds a periodic check must pause because the core is running the
+/// maximum number of its jobs, if at all.
 pub(crate) fn pause(check: Check, limits: &CoreLimits) -> Option<u64> {
     match check {
         Check::MessageExpiry => (limits.expiry_searches.running() >= MAX_SEARCHES).then_some(10),
@@ -75,7 +77,8 @@ pub(crate) fn check(topic: &mut Topic, cx: &mut TopicContext<'_>, check: Check) 
         return Fate::Keep;
     }
     topic.ensure_policies(cx);
-    // Nothing is deleted by a policy whose change is still on its way through the shard.
+    // Apply the current policies first, so that an outdated policy deletes nothing while a change
+    // is still propagating through the shard.
     topic.apply_limits(cx);
     match check {
         Check::CompactionThreshold => compaction::check_threshold(topic, cx),

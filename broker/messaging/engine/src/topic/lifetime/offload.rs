@@ -1,4 +1,5 @@
-//! Which ledgers of a topic leave the disk for the bucket: by Pulsar's offload policies, or on request.
+//! Selects the ledgers of a topic to offload from disk to object storage, by Pulsar's offload
+//! policies or on request.
 
 use vela_config::OffloadPolicy;
 use vela_log::{LedgerInfo, Position};
@@ -10,7 +11,7 @@ use crate::name::TopicName;
 use crate::time::Now;
 use crate::topic::Topic;
 
-/// The thresholds in force on a topic.
+/// Returns the topic's effective offload thresholds.
 pub(super) fn applied(cx: &Context, name: &TopicName) -> OffloadPolicy {
     cx.policies(name).offload
 }
@@ -21,7 +22,7 @@ fn closed(topic: &Topic) -> impl Iterator<Item = &LedgerInfo> {
     ledgers.take(count)
 }
 
-/// Tells the shard of the newest ledger that is due.
+/// Asks the shard to offload the topic's ledgers up to the newest one that is due.
 pub(crate) fn check(topic: &Topic, commits: &mut CommitLog, cx: &Context, now: Now) {
     if commits.offload.state.is_none() || closed(topic).next().is_none() {
         return;
@@ -38,7 +39,7 @@ pub(crate) fn check(topic: &Topic, commits: &mut CommitLog, cx: &Context, now: N
     }
 }
 
-/// Has the closed ledgers before that of a message offloaded.
+/// Handles an admin request to offload the closed ledgers that precede the ledger of `before`.
 pub(crate) fn request(
     topic: &mut Topic,
     commits: &mut CommitLog,
@@ -60,7 +61,7 @@ pub(crate) fn request(
     Answer::Done
 }
 
-/// What has become of the last request.
+/// Returns the status of the last offload request.
 pub(crate) fn status(topic: &Topic, offload: &Offload) -> OffloadStatus {
     let Some(before) = topic.offload_before else {
         return OffloadStatus::NotRun;
@@ -71,7 +72,7 @@ pub(crate) fn status(topic: &Topic, offload: &Offload) -> OffloadStatus {
     }
 }
 
-/// Bytes of the topic's ledgers that are read from the bucket.
+/// Returns the total bytes of the topic's offloaded ledgers.
 pub(crate) fn offloaded_bytes(topic: &Topic, offload: &Offload) -> u64 {
     let ledgers = closed(topic).take_while(|ledger| offload.has_left(ledger));
     ledgers.map(LedgerInfo::kept_bytes).sum()

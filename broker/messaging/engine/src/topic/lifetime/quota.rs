@@ -1,8 +1,9 @@
-//! Backlog quotas: how much the slowest durable subscription of a persistent topic may hold back, and for how long.
+//! Backlog quotas: limits on the size and age of the backlog of a persistent topic's slowest
+//! durable subscription.
 //!
-//! As in Pulsar they are checked when a producer opens, and by a periodic check that closes producers or evicts. So a
-//! publish costs nothing more. A size takes the index and at most two reads. An age takes one read, and more only if
-//! it is exceeded.
+//! As in Pulsar, quotas are checked when a producer opens, and by a periodic check that closes
+//! producers or evicts entries, so publishing has no extra cost. Checking the size needs the index
+//! and at most two reads. Checking the age needs one read, and more only if the quota is exceeded.
 
 use vela_config::QuotaPolicy;
 use vela_log::Position;
@@ -25,26 +26,29 @@ use crate::topic::produce::closing::{self, CloseReason};
 use crate::topic::reads::{self, AgeSearch, PendingRead, Progress};
 use crate::topic::{Topic, TopicContext, replicated_subscriptions, replication};
 
-/// The state of a topic that has a quota, or had one.
+/// The backlog quota state of a topic that has or had a quota.
 #[derive(Default)]
 pub(crate) struct TopicQuota {
     quotas: Quotas,
-    /// The start of the backlog, where the index is too coarse for the quota by size.
+    /// The exact size of the backlog's first entries, if the index is too coarse for the size
+    /// quota.
     head: Option<Head>,
-    /// Entries up to here were too old at the last search. The quota is exceeded until they are acknowledged.
+    /// The last entry that the latest age search found too old. The quota is exceeded until this
+    /// entry is acknowledged.
     overdue: Option<Position>,
-    /// Where that search began.
+    /// The position at which the latest age search began.
     searched_from: Option<Position>,
-    /// When the oldest entry of the backlog was published, as of that search; wall clock, milliseconds.
+    /// The publish time of the oldest backlog entry as of the latest age search, in wall-clock
+    /// milliseconds.
     oldest_ms: Option<u64>,
-    /// Since when producers are refused; wall clock, milliseconds.
+    /// The time since which producers are rejected, in wall-clock milliseconds.
     since_ms: Option<u64>,
-    /// By size, by age.
+    /// The number of evictions by the size quota and by the age quota.
     evictions: [u64; 2],
     evicted_entries: u64,
 }
 
-/// The error for a producer.
+/// Builds the error that a producer gets for an exceeded backlog quota.
 fn refusal(topic: &Topic, exceeded: &QuotaExceeded) -> OpenError {
     let error = match exceeded.policy {
         QuotaPolicy::Exception => ServerError::ProducerBlockedQuotaExceededException,
@@ -117,7 +121,7 @@ fn exceeded(topic: &Topic, kind: QuotaKind, now: Now) -> Option<QuotaExceeded> {
     })
 }
 
-/// The quota that is exceeded; of two, one that refuses producers.
+/// Returns the exceeded quota, if any. If both are exceeded, prefers one that rejects producers.
 fn exceeded_quota(topic: &Topic, now: Now) -> Option<QuotaExceeded> {
     let all = QuotaKind::ALL
         .into_iter()
@@ -125,7 +129,8 @@ fn exceeded_quota(topic: &Topic, now: Now) -> Option<QuotaExceeded> {
     all.min_by_key(|exceeded| exceeded.policy == QuotaPolicy::Evict)
 }
 
-/// Why producers are refused, if they are. The log says when that begins and ends.
+/// Returns the error with which the backlog quota rejects producers, if it does. Logs when
+/// rejection starts and stops.
 fn quota_refusal(topic: &mut Topic, now: Now) -> Option<OpenError> {
     let exceeded = exceeded_quota(topic, now).filter(|found| found.policy != QuotaPolicy::Evict);
     let since = &mut topic.quota.as_mut()?.since_ms;
@@ -143,8 +148,10 @@ fn quota_refusal(topic: &mut Topic, now: Now) -> Option<OpenError> {
     exceeded.map(|found| refusal(topic, &found))
 }
 
-/// The clusters whose replicators pass an exceeded quota, because the backlog could never shrink without them. Either it
-/// waits for the update of a replicated subscription, or their own quota refuses this cluster, and also their producers.
+/// Returns the clusters whose replicators are exempt from an exceeded quota, because the backlog
+/// could never shrink without them: either the backlog waits for a replicated subscription's
+/// update, or that cluster's own quota blocks both this cluster's replicator and its local
+/// producers.
 fn awaited_clusters(topic: &Topic) -> Vec<String> {
     let awaits_update = slowest_subscription(topic).is_some_and(|(sub, _)| {
         sub.consumers.is_empty() && replicated_subscriptions::is_replicated(&topic.state, sub)
@@ -172,7 +179,8 @@ fn measure(topic: &mut Topic, commits: &mut CommitLog) -> bool {
     !head.is_some_and(|head| head.is_unread())
 }
 
-/// Whether the unread start of the backlog is sorted, so that it may be as large as a ledger, and the quota refuses.
+/// Returns whether the quota rejects producers and the backlog starts in a sorted table, where the
+/// unmeasured head may be as large as a ledger.
 fn awaits_sorted_size(topic: &Topic) -> bool {
     let ledgers = &topic.state.ledgers;
     let first = slowest_subscription(topic).and_then(|(_, from)| ledgers.next(from));
@@ -184,7 +192,8 @@ fn awaits_sorted_size(topic: &Topic) -> bool {
         && quota.is_some_and(|quota| quota.policy != QuotaPolicy::Evict)
 }
 
-/// A search for the entries that are too old, if there can be any.
+/// Creates a search for the entries that exceed the age quota, or returns `None` if there can be
+/// none.
 fn age_search(topic: &Topic, cx: &mut TopicContext<'_>) -> Option<AgeSearch> {
     let quota = topic.quota.as_ref()?;
     let seconds = quota.quotas.limit(QuotaKind::Age)?;
@@ -197,7 +206,7 @@ fn age_search(topic: &Topic, cx: &mut TopicContext<'_>) -> Option<AgeSearch> {
     Some(search)
 }
 
-/// Keeps the result of such a search, or that there is nothing to search.
+/// Stores the result of an age search; `None` means that there was nothing to search.
 fn note_age(topic: &mut Topic, search: Option<&AgeSearch>) {
     if let Some(quota) = &mut topic.quota {
         quota.overdue = search.and_then(|search| search.old);
@@ -206,7 +215,8 @@ fn note_age(topic: &mut Topic, search: Option<&AgeSearch>) {
     }
 }
 
-/// Takes up the time of the backlog's `first` entry, which a search has read before the topic was unloaded.
+/// Restores the timestamp of the backlog's `first` entry, which an age search read before the topic
+/// was unloaded.
 pub(crate) fn recall_age(topic: &mut Topic, first: Position, time_ms: u64, now: Now) {
     if let Some(quota) = &mut topic.quota
         && let Some(seconds) = quota.quotas.limit(QuotaKind::Age)
@@ -217,7 +227,8 @@ pub(crate) fn recall_age(topic: &mut Topic, first: Position, time_ms: u64, now: 
     }
 }
 
-/// Whether the last check or opening has found that producers are refused.
+/// Returns whether the latest quota check, periodic or at producer creation, found that producers
+/// must be rejected.
 pub(crate) fn refuses_producers(topic: &Topic) -> bool {
     topic.quota.as_ref().is_some_and(|it| it.since_ms.is_some())
 }
@@ -237,8 +248,9 @@ pub(crate) fn stats(topic: &Topic, now: Now) -> QuotaStats {
     }
 }
 
-/// Whether a producer may open. This does not wait for the disk: an age that is not in memory is that of the last check,
-/// and the client tries again if the size of sorted entries decides and has to be read.
+/// Checks that the backlog quota lets a producer open. Never waits for the disk: if the backlog's
+/// age is not in memory, the last check's result is used, and if sizes must be read from sorted
+/// tables, the client is told to retry.
 pub(crate) fn admit_producer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -275,7 +287,8 @@ pub(super) fn begin_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     reads::push(topic, cx, PendingRead::Quota(search));
 }
 
-/// Continues the check. At its end it evicts, or closes the producers.
+/// Continues the periodic quota check. On completion, evicts entries or closes the producers if a
+/// quota is exceeded.
 pub(crate) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -317,7 +330,7 @@ fn evict(topic: &mut Topic, cx: &mut TopicContext<'_>, kind: QuotaKind) -> Progr
         return Progress::Done;
     };
     let to = match kind {
-        // Down to nine tenths, as Pulsar does.
+        // Evict down to 90% of the limit, as Pulsar does.
         QuotaKind::Size => keeping(
             topic,
             cx.commits,

@@ -1,7 +1,9 @@
-//! What readers keep. Unlike a durable subscription, a reader is owed nothing: its unread entries stay only within the
-//! topic's retention, TTL and evicting quotas, and while the disk has room.
+//! Which entries readers retain. Unlike a durable subscription, a reader has no delivery guarantee:
+//! its unread entries are kept only within the topic's retention, TTL and evicting quotas, and
+//! while the disk has space.
 //!
-//! Nothing is done to a reader that is overtaken. It keeps its permits, and dispatch finds the first entry that is left.
+//! A reader whose unread entries are deleted is not disturbed. It keeps its permits, and dispatch
+//! continues at the first remaining entry.
 
 use vela_log::Position;
 
@@ -15,12 +17,13 @@ use crate::subscription::{Subscription, roles};
 use crate::time::Now;
 use crate::topic::Topic;
 
-/// The subscriptions that are not durable.
+/// Returns the topic's non-durable subscriptions.
 pub(crate) fn of(topic: &Topic) -> impl Iterator<Item = &Subscription> {
     topic.subs.values(roles::readers)
 }
 
-/// The strictest of the topic's limits. A retention that keeps nothing is the default, and sets none.
+/// Returns the strictest of the topic's retention, TTL and evicting quotas. The default retention,
+/// which keeps nothing, imposes no limit.
 fn limits(topic: &Topic) -> Retention {
     let retention = topic.retention.filter(|it| it.keeps(0, 0));
     let ttl = topic
@@ -38,7 +41,8 @@ fn limits(topic: &Topic) -> Retention {
     }
 }
 
-/// The position after which a reader keeps entries. If `lacks_room`, only one that keeps up with the topic has any.
+/// Returns the position after which a reader retains entries. If disk space is short
+/// (`lacks_room`), only a reader that keeps up with the topic retains any.
 fn claim(topic: &Topic, reader: &Subscription, lacks_room: bool, now: Now) -> Option<Position> {
     let ledgers = &topic.state.ledgers;
     if !lacks_room || ledgers.bytes() < WORTH_FREEING {
@@ -58,7 +62,8 @@ pub(super) fn passed(topic: &Topic, lacks_room: bool, now: Now) -> Position {
     })
 }
 
-/// Whether a reader with unread entries keeps a segment that was sealed `age_ms` ago.
+/// Returns whether a reader with unread entries retains a scalable topic's segment that was sealed
+/// `age_ms` ago.
 pub(crate) fn keeps_segment(
     topic: &Topic,
     reader: &Subscription,
@@ -70,7 +75,7 @@ pub(crate) fn keeps_segment(
         && claim(topic, reader, commits.disk.overtakes_readers(), now).is_some()
 }
 
-/// Logs that readers lose entries up to `last` which were kept for them.
+/// Logs that entries up to `last` are being deleted although a reader has not read them.
 pub(crate) fn report_overtaken(topic: &Topic, last: Position) {
     if let Some(slowest) = of(topic).min_by_key(|it| it.read)
         && let entries @ 1.. = topic.state.ledgers.entries_between(slowest.read, last)

@@ -19,7 +19,8 @@ use crate::topic::{Topic, TopicContext};
 /// How long a closed ledger stays in a topic without subscriptions, milliseconds: a first subscriber finds what was
 /// just published, even after a restart. Pulsar's default managedLedgerMinLedgerRolloverTimeMinutes.
 pub(crate) const UNCLAIMED_MS: u64 = 10 * 60_000;
-/// On a full disk a topic of at least this size waits neither for that nor for readers, bytes.
+/// Topic size in bytes from which, on a full disk, ledgers are deleted without waiting for a first
+/// subscriber or for readers.
 pub(crate) const WORTH_FREEING: u64 = 1 << 20;
 
 /// The topic's own retention, else its namespace's, else the broker's.
@@ -39,13 +40,14 @@ pub(crate) fn configure(topic: &mut Topic, cx: &Context) {
     }
 }
 
-/// Whether a topic has a durable subscription. Replicators do not count: they keep entries, but must not make any go
-/// sooner than it would without them.
+/// Returns whether a topic has a durable subscription. Replicators do not count: they retain
+/// entries, but must not cause any to be deleted sooner than without them.
 pub(crate) fn is_subscribed(topic: &Topic) -> bool {
     topic.state.cursors.len() > topic.replicators.len()
 }
 
-/// Whether a closed ledger of a topic without subscriptions waits for a first one. A retention's size ends that.
+/// Returns whether a closed ledger of a topic without subscriptions is still kept for a first
+/// subscriber. Exceeding the retention size ends the wait.
 pub(super) fn awaits_subscriber(
     retention: Retention,
     (age_ms, newer): (u64, u64),
@@ -56,7 +58,8 @@ pub(super) fn awaits_subscriber(
     !is_beyond_size && (age_ms < UNCLAIMED_MS || now.ms < commits.readers_expected_until)
 }
 
-/// The end of the newest ledger that can go with all before it. Nothing is deleted until the policies were applied.
+/// Returns the last position of the newest ledger that can be deleted together with all earlier
+/// ones. Returns `None` until the topic's policies have been applied.
 pub(crate) fn last_expendable(topic: &Topic, commits: &CommitLog, now: Now) -> Option<Position> {
     let ledgers = &topic.state.ledgers;
     let retention = topic.retention.filter(|_| ledgers.ledgers().len() > 1)?;
@@ -111,7 +114,7 @@ pub(crate) fn consumed(topic: &Topic, cx: &Context) -> Position {
 /// The position up to which a merge may remove the entries that all durable subscriptions have acknowledged.
 pub(crate) fn purgeable(topic: &Topic, commits: &CommitLog, cx: &Context, now: Now) -> Position {
     let (retention, ledgers) = (applied(cx, &topic.name), &topic.state.ledgers);
-    // A change of the retention, or a seek, may still be on its way.
+    // Purge nothing while a retention change or a seek may still be in progress.
     if topic.retention != Some(retention) || topic.subs.values(roles::any).any(|sub| sub.resetting)
     {
         return Position::EARLIEST;
@@ -137,7 +140,7 @@ pub(super) fn last_beyond(ledgers: &Ledgers, retention: Retention, now: Now) -> 
     expired.last().map_or(Position::EARLIEST, LedgerInfo::last)
 }
 
-/// The position up to which nothing but subscriptions and the retention keeps entries.
+/// Returns the position up to which only subscriptions and the retention policy can retain entries.
 fn left_to_cursors(topic: &Topic, cx: &Context) -> Position {
     let in_grace = topic.in_grace && cx.metadata.in_grace();
     if in_grace || topic.deleting || !is_subscribed(topic) || topic.compaction.is_some() {
@@ -153,7 +156,7 @@ pub(crate) fn trim_consumed(
     cx: &Context,
     through: Position,
 ) {
-    // A change of the retention may still be on its way through the shard.
+    // Check the current policy too: a retention change may not have been applied to this topic yet.
     if topic.state.ledgers.can_trim_entries(through) && !applied(cx, &topic.name).keeps(0, 0) {
         let state = topic.state.change(&mut commits.checkpoint);
         state.trim_entries(through);
@@ -193,11 +196,12 @@ pub(crate) fn roll_and_trim(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         return;
     }
     let first = topic.state.ledgers.first();
-    // While publishes are refused no ledger fills up, so a consumed one would keep its room for hours.
+    // While publishes are rejected no ledger fills up, so a fully consumed ledger would occupy disk
+    // space for hours.
     if is_due_to_roll(topic, cx.engine, cx.now.wall_ms)
         || (cx.commits.disk.is_full() && is_consumed(topic, cx.commits, cx.now))
     {
-        // Without a ledger id the next check closes it.
+        // If no ledger id is available, the next check closes the ledger.
         let _ = topic.roll(cx.commits, cx.now);
     }
     topic.trim(cx.commits, cx.now);

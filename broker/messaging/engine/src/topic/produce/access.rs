@@ -19,19 +19,22 @@ const EPOCH: &str = "pulsar.topic.epoch";
 /// Producers that may wait for one topic; more are refused.
 pub(super) const MAX_QUEUED: usize = 1000;
 
-/// Fenced connections that a segment remembers. Then it forgets the oldest.
+/// Maximum number of fenced connections that a scalable topic's segment remembers. The oldest is
+/// evicted first.
 const FENCED_MAX: usize = 16;
 
-/// The state of a topic's access.
+/// A topic's producer access state: its epoch, exclusivity and queue of waiting producers.
 #[derive(Default)]
 pub(crate) struct Access {
     /// The last epoch granted; `None` if no producer has ever had exclusive access.
     pub(crate) epoch: Option<u64>,
     /// The connected producer has exclusive access.
     pub(super) exclusive: bool,
-    /// On a segment: the addresses of the last connections whose producers were fenced.
+    /// On a segment of a scalable topic: the addresses of the latest connections whose producers
+    /// were fenced.
     pub(super) fenced: Vec<String>,
-    /// Those of them that were fenced on an earlier segment. Their clients claim this one without an epoch.
+    /// The addresses in `fenced` that were fenced on an ancestor segment. Their clients would
+    /// otherwise claim this segment without an epoch.
     pub(super) barred: Vec<String>,
     /// Producers that wait for exclusive access, in order of arrival. Their `name` is set.
     pub(crate) queue: VecDeque<(ClientRef, Box<OpenProducer>)>,
@@ -42,9 +45,10 @@ pub(crate) struct Access {
 pub(super) enum Verdict {
     /// The producer may produce, together with others.
     Share,
-    /// The producer gets exclusive access in this epoch, after the connected ones are fenced.
+    /// The producer gets exclusive access with this epoch, after the connected producers are
+    /// fenced.
     Own(u64),
-    /// The producer waits for its turn.
+    /// The producer is queued until it can get exclusive access.
     Queue,
 }
 
@@ -114,7 +118,8 @@ impl Access {
         open.access != AccessMode::Shared && self.barred.contains(&open.address)
     }
 
-    /// The epoch of a producer that gets exclusive access, and had the epoch `asked` before.
+    /// Returns the epoch for a producer that gets exclusive access. `asked` is the epoch that it
+    /// held before reconnecting.
     fn next_epoch(&self, asked: Option<u64>) -> Result<u64, (ServerError, String)> {
         match (asked, self.epoch) {
             (Some(asked), Some(current)) if asked < current => Err((
@@ -127,7 +132,8 @@ impl Access {
     }
 }
 
-/// Exclusive access holds among the applications of one region. Replicators neither prevent it nor are shut out.
+/// Decides a new producer's access. Exclusive access applies only among one region's applications:
+/// replicators neither prevent it nor are locked out by it.
 pub(super) fn decide(topic: &Topic, open: &OpenProducer) -> Result<Verdict, (ServerError, String)> {
     if open.replicator.is_some() {
         return Ok(Verdict::Share);
@@ -157,7 +163,7 @@ fn store_epoch(topic: &mut Topic, commits: &mut CommitLog, epoch: u64) {
     }
 }
 
-/// Continues the epoch and the fences of a segment's parent.
+/// Takes over the epoch and the fenced connections of a segment's parent.
 pub(super) fn inherit(
     topic: &mut Topic,
     commits: &mut CommitLog,
@@ -186,7 +192,7 @@ pub(super) fn enqueue(
     topic.notify_after_commit(cx, client, ClientEvent::ProducerQueued { request_id, name });
 }
 
-/// A queued producer is closed by its client, or its connection is lost.
+/// Removes a queued producer that its client has closed or whose connection was lost.
 pub(crate) fn leave_queue(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -201,7 +207,8 @@ pub(crate) fn leave_queue(
     topic.answer_close(cx, client, request_id);
 }
 
-/// Refuses all queued producers. This comes before closing the connected ones, or one would be promoted.
+/// Rejects all queued producers. Call this before closing the connected producers, or a queued one
+/// would be promoted.
 pub(crate) fn refuse_queued(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -213,7 +220,8 @@ pub(crate) fn refuse_queued(
     }
 }
 
-/// Closes every producer without notice. Its next SEND ends its connection, and the epoch refuses it afterwards.
+/// Closes every producer without notifying it. A fenced producer's next SEND closes its connection,
+/// and its outdated epoch is rejected when it reconnects.
 pub(super) fn fence_producers(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let text = format!(
         "Another producer has fenced the waiting producers of topic {} out",
@@ -246,7 +254,7 @@ pub(super) fn promote(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     while !has_publisher(topic)
         && let Some((client, open)) = topic.access.queue.pop_front()
     {
-        // The epoch that the producer had before may be over by now.
+        // The producer's previous epoch may be outdated by now.
         match topic.access.next_epoch(open.topic_epoch) {
             Ok(epoch) => topic.admit(cx, client, open, Some(epoch)),
             Err((error, text)) => {

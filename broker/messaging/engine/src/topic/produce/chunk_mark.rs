@@ -1,7 +1,9 @@
-//! Deduplication of the chunks before a message's last one. The C++ client drops a message in which a chunk repeats.
+//! Deduplicates the chunks before a message's last chunk. The C++ client drops a message in which a
+//! chunk is repeated.
 //!
-//! A property names a producer's latest such chunk. It is logged before that entry, and has its position, so after any crash the
-//! index tells whether the chunk is stored.
+//! A topic property records each producer's latest such chunk. The property is logged before the
+//! chunk's entry and contains its position, so after any crash the index shows whether the chunk
+//! was stored.
 
 use serde::{Deserialize, Serialize};
 use vela_codec::entry::Entry;
@@ -11,10 +13,11 @@ use crate::commit::CommitLog;
 use crate::murmur::murmur3;
 use crate::topic::Topic;
 
-/// The names of the fields are stored.
+/// Identifies a producer's latest non-final chunk. The field names are part of the stored format.
 #[derive(Serialize, Deserialize)]
 struct Mark {
-    /// The hash of the uuid, and the publish time: an application that restarts may use a uuid again.
+    /// The hash of the message's uuid, and its publish time, because a restarted application may
+    /// reuse a uuid.
     message: (u32, u64),
     chunk: i32,
     at: Position,
@@ -24,7 +27,7 @@ fn property(id: SequenceId) -> String {
     format!("chunk/{id}")
 }
 
-/// The mark of a chunk that is stored next.
+/// Builds the deduplication record for a chunk that is about to be stored.
 fn mark_of(topic: &Topic, data: &[u8]) -> Option<Mark> {
     let metadata = Entry::parse(data).ok()?.metadata_view()?;
     Some(Mark {
@@ -34,7 +37,8 @@ fn mark_of(topic: &Topic, data: &[u8]) -> Option<Mark> {
     })
 }
 
-/// False if a chunk is stored already. Otherwise the caller stores it, or calls [`forget`].
+/// Returns `false` if the chunk is already stored. Otherwise the caller must store it or call
+/// [`forget`].
 #[cold]
 pub(super) fn admit(
     topic: &mut Topic,
@@ -45,7 +49,7 @@ pub(super) fn admit(
     let Some(new) = mark_of(topic, data) else {
         return true;
     };
-    // Without a readable mark the chunk is stored.
+    // If there is no readable record of the previous chunk, the new chunk is stored.
     let last = topic
         .state
         .properties

@@ -1,4 +1,5 @@
-//! How the broker closes producers. It first answers their pending SENDs, so that their clients resend nothing that is stored.
+//! Closes producers from the broker's side. Pending SENDs are answered first, so that clients do
+//! not resend stored messages.
 
 use super::{Producer, access};
 use crate::keys::ProducerKey;
@@ -11,21 +12,22 @@ pub(crate) enum CloseReason {
     ShardMoves,
     Migrated,
     Terminated,
-    /// A quota or another policy refuses it when it returns.
+    /// A quota or another policy will reject the producer when it reconnects.
     Policy,
     /// The role has lost its permission.
     Revoked,
     /// A replicator has to resend, or to register its schemas again.
     Restarted,
-    /// A replicator's next attempt takes its name.
+    /// A replicator has reconnected, and its new producer takes over the name.
     Replaced,
-    /// Another producer takes the topic. The client is not told.
+    /// Another producer has fenced this one. The client is not notified.
     Fenced,
     TopicDeleted,
 }
 
 impl CloseReason {
-    /// Whether the producer has to go at once. Nothing that it resends can be stored twice then.
+    /// Returns whether the producer is closed immediately, without waiting for its pending SENDs.
+    /// In these cases nothing that it resends can be stored twice.
     fn is_immediate(self) -> bool {
         matches!(self, Self::Replaced | Self::Fenced | Self::TopicDeleted)
     }
@@ -58,7 +60,7 @@ fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>, key: ProducerKey, reason:
     }
 }
 
-/// The caller then calls [`access::promote`].
+/// Removes the producer and notifies its session. The caller must then call [`access::promote`].
 pub(super) fn finish(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -69,7 +71,8 @@ pub(super) fn finish(
         tracing::debug!(topic = %topic.name, producer = producer.name, ?reason, "the broker closes a producer");
         let closed = ClientEvent::ProducerClosed {
             request_id: producer.closing,
-            // A producer that its client is closing just gets its answer.
+            // If the client is already closing the producer, it only gets the response to its own
+            // request.
             by_broker: reason != CloseReason::Fenced && producer.closing.is_none(),
         };
         cx.engine.notify_client(producer.client, closed);

@@ -1,15 +1,18 @@
-//! Deduplication: a message that a producer sends again is stored once.
+//! Message deduplication: a message that a producer resends is stored only once.
 //!
-//! Producers are known by name. The record of an entry carries its producer's highest sequence id, so recovery finds
-//! the exact state after any crash. A duplicate gets Pulsar's answer, a receipt with position -1:-1, in its turn among
-//! the receipts. By then the original is committed, so the broker can always tell.
+//! Producers are identified by name. Each entry's log record carries its producer's highest
+//! sequence id, so recovery restores the exact state after any crash. As in Pulsar, a duplicate
+//! gets a receipt with position -1:-1, in order with the other receipts. By then the original is
+//! committed, so the outcome is never uncertain.
 //!
-//! A batch is compared by its lowest id and remembered by its highest. If it begins at or below the known id and ends
-//! above it, its new messages are stored ([`super::overlap`]); if it cannot be taken apart, it is refused. Only the last
-//! chunk of a message raises the id; [`chunk_mark`] has the others. [`overtaking`] has the batches that come late.
+//! A batch is compared by its lowest sequence id and remembered by its highest. If it begins at or
+//! below the known id and ends above it, only its new messages are stored ([`super::overlap`]); if
+//! it cannot be split, it is rejected. Only the last chunk of a message raises the id;
+//! [`chunk_mark`] handles the other chunks. [`overtaking`] handles batches that arrive late.
 //!
-//! `brokerDeduplicationMaxNumberOfProducers` bounds the producers that are remembered. One more replaces the one that
-//! has been inactive the longest, among those with generated names first. It is refused if all are connected.
+//! `brokerDeduplicationMaxNumberOfProducers` bounds the number of remembered producers. An
+//! additional producer evicts the one that has been inactive the longest, preferring those with
+//! generated names. It is rejected if all remembered producers are connected.
 
 use std::ops::RangeInclusive;
 
@@ -30,21 +33,22 @@ use crate::topic::{Topic, TopicContext, discards};
 
 /// The position in the receipt of a duplicate.
 pub(crate) const DUPLICATE: Position = Position::new(-1, -1);
-/// Between two checks for producers that have been inactive for too long, milliseconds.
+/// Interval between checks for producers that have been inactive for too long, in milliseconds.
 const CHECK_MS: u64 = 60_000;
-/// More sequence ids than a client can have pending.
+/// A sequence id offset that is larger than the number of messages a client can have pending.
 pub(super) const PENDING_IDS: i64 = 1 << 32;
 
-/// What deduplication decides about a SEND.
+/// The deduplication decision for a SEND.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(super) enum Judgment {
-    /// Stored and not remembered: a marker, or a chunk that is not the last.
+    /// Store the entry without updating the sequence id: it is a marker or a non-final chunk.
     Plain,
-    /// Stored, and this is the producer's highest sequence id then.
+    /// Store the entry, and record this as the producer's highest sequence id.
     New(SequenceId, i64),
-    /// Stored before.
+    /// The entry is already stored.
     Duplicate,
-    /// A batch, a part of which was stored before: messages with ids up to `known`. `highest` is its last one's.
+    /// Part of the batch is already stored: the messages with sequence ids up to `known`. `highest`
+    /// is the id of its last message.
     Overlap {
         id: SequenceId,
         known: i64,
@@ -52,15 +56,18 @@ pub(super) enum Judgment {
     },
 }
 
-/// The sequence ids of the messages of a SEND, lowest and highest, as the signed numbers that clients make of them.
+/// Returns the lowest and highest sequence id of a SEND's messages, as signed numbers like the
+/// clients use.
 ///
-/// Java's classic client names both ends of a batch. The clients of C++, Python, Node and Go name the first id, and
-/// Pulsar 5's new one names the last in both fields: the other ids are only inside the batch. They cannot be derived
-/// from `messages`, since some clients give a whole batch one id. Pulsar uses the one id for all messages, so it takes
-/// new messages for duplicates and stores old ones again.
+/// The classic Java client sends both ends of a batch. The C++, Python, Node and Go clients send
+/// the first id, and Pulsar 5's new client sends the last id in both fields; the other ids are only
+/// inside the batch. They cannot be derived from `messages`, since some clients give a whole batch
+/// one id. Pulsar uses that single id for all messages, so it mistakes new messages for duplicates
+/// and stores old ones again.
 ///
-/// Pulsar 5's client makes a batch for each bucket of keys, and sends these in the order of their last ids. The ids that
-/// one lacks are in the others, so a lower id than the known one proves nothing. Only the named id counts for such a batch.
+/// Pulsar 5's client builds one batch per key bucket, and sends the batches in the order of their
+/// last ids. The ids missing from one batch are in the others, so an id below the known one does
+/// not prove a duplicate. For such a batch, only the id in the SEND command counts.
 fn ids(send: &SendId, messages: u32, data: &[u8], limit: usize) -> RangeInclusive<i64> {
     let lowest = send.sequence_id as i64;
     let highest = send.highest_sequence_id.unwrap_or(send.sequence_id) as i64;
@@ -89,7 +96,8 @@ pub(super) fn judge(known: i64, ids: &RangeInclusive<i64>, id: SequenceId) -> Ju
     }
 }
 
-/// The rule for a SEND of a producer whose highest stored sequence id is `known`; `limit` = `maxMessageSize`.
+/// Decides whether a SEND is a duplicate, given the producer's highest stored sequence id, `known`.
+/// `limit` is `maxMessageSize`.
 pub(super) fn judge_send(id: SequenceId, known: i64, publish: &Publish, limit: u32) -> Judgment {
     let (send, data) = (&publish.send, publish.frame.rest());
     let is_inner = is_inner_chunk(publish);
@@ -100,7 +108,8 @@ pub(super) fn judge_send(id: SequenceId, known: i64, publish: &Publish, limit: u
     judge(known, &ids, id)
 }
 
-/// The rule for a SEND of an application. Also returns the producer's floor after it.
+/// Decides whether a SEND from an application (not a replicator) is a duplicate. Also returns the
+/// producer's new floor, its highest non-delayed sequence id (see [`overtaking`]).
 pub(super) fn judge_own(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -137,7 +146,8 @@ pub(super) fn judge_own(
         publish,
         limit,
     );
-    // A floor is logged before its entry, and raised after one. So a crash between the two can only cause a duplicate.
+    // A new floor (highest non-delayed sequence id) is logged before its entry, and an existing one
+    // is raised after the entry. A crash in between can then only cause a duplicate, never a loss.
     if floor.is_none() {
         move_floor(topic, cx.commits, (key, id), new_floor);
     }
@@ -160,7 +170,9 @@ pub(super) fn move_floor(
     }
 }
 
-/// What PRODUCER_SUCCESS says. A client that [renumbers](OpenProducer::renumbers) is sent beyond the ids of its pending messages.
+/// Returns the `last_sequence_id` for PRODUCER_SUCCESS. A client that
+/// [renumbers](OpenProducer::renumbers) its messages gets a value beyond the ids of its pending
+/// messages.
 pub(super) fn last_sequence_id(topic: &Topic, id: SequenceId, open: &OpenProducer) -> i64 {
     heritage::highest(topic, id).saturating_add(i64::from(open.renumbers) * PENDING_IDS)
 }
@@ -192,7 +204,8 @@ pub(super) fn count_duplicates(
     }
 }
 
-/// Makes a producer known to deduplication, or finds it. `None` if there is no room and all producers are connected.
+/// Finds or registers a producer in the deduplication state. Returns `None` if the limit is reached
+/// and all known producers are connected.
 pub(super) fn register(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -250,7 +263,8 @@ fn forget(topic: &mut Topic, commits: &mut CommitLog, producer: SequenceId) -> O
     Some(gone)
 }
 
-/// A producer is not connected: from now on it may be replaced, or forgotten after the timeout.
+/// Marks a producer as disconnected, so that its deduplication state may be evicted, or dropped
+/// after the inactivity timeout.
 pub(super) fn mark_inactive(topic: &mut Topic, cx: &mut TopicContext<'_>, id: SequenceId) {
     let is_generated =
         super::inactive::is_generated(&topic.state, id, &cx.engine.settings.cluster_name);
@@ -266,7 +280,8 @@ fn set_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// The topic leaves memory. The timers of thousands that do so each second would add up.
+/// Cancels the inactive-producer timer, for example when the topic is unloaded. With thousands of
+/// unloads per second, stale timers would pile up.
 pub(crate) fn cancel_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if let Some(at) = topic.inactive_producers.timer.take() {
         cx.timers
@@ -290,7 +305,8 @@ pub(crate) fn forget_inactive(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Switches deduplication on or off. Off forgets all producers, since sequence ids may begin anew before it is on again.
+/// Enables or disables deduplication. Disabling drops all producers' state, since sequence ids may
+/// restart before it is enabled again.
 pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
     if !on {
         let known: Vec<SequenceId> = topic.state.sequences.expiring().collect();
@@ -321,7 +337,8 @@ pub(crate) fn switch(topic: &mut Topic, cx: &mut TopicContext<'_>, on: bool) {
         topic.producers[key].floor = sequence.and_then(|id| overtaking::floor(&topic.state, id));
     }
     if on {
-        // Producers for which there is no room reconnect, and are refused.
+        // Close the producers that exceed the deduplication limit. They reconnect and are then
+        // rejected.
         closing::close(topic, cx, CloseReason::Policy, |producer| {
             producer.sequence.is_none()
         });
@@ -346,7 +363,7 @@ mod tests {
             highest: 12,
         };
         assert_eq!(judge(9, 8, 12), overlap);
-        // Java's -1 and what lies below it.
+        // A sequence id of -1, Java's value for "none", or lower is never new.
         assert_eq!(judge(-1, -1, -1), Judgment::Duplicate);
     }
 }

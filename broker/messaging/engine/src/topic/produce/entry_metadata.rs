@@ -17,10 +17,10 @@ use crate::time::Now;
 use crate::topic::Topic;
 use vela_log::SequenceId;
 
-/// Bytes of broker entry metadata at most: magic, size and two numbers.
+/// Maximum size of broker entry metadata in bytes: magic number, length and two numeric fields.
 const METADATA_MAX: usize = 2 + 4 + 2 * 11;
 
-/// The messages that consumers find in an entry: none in a marker.
+/// Returns the number of messages that consumers see in an entry, or `None` for a marker.
 fn messages(data: &[u8]) -> Option<u64> {
     let metadata = Entry::parse(data).ok()?.metadata_view()?;
     let count = metadata.num_messages_in_batch.unwrap_or(1).max(1);
@@ -28,7 +28,7 @@ fn messages(data: &[u8]) -> Option<u64> {
     metadata.marker_type.is_none().then_some(count)
 }
 
-/// Appends an entry, which has no broker entry metadata yet, with that metadata before it.
+/// Prepends broker entry metadata to an entry that has none, and appends the entry to the log.
 #[inline(never)]
 pub(super) fn append(
     topic: &mut Topic,
@@ -38,7 +38,7 @@ pub(super) fn append(
     sequence: Option<(SequenceId, i64)>,
     now: Now,
 ) -> Result<Stored, Refusal> {
-    // The log must also take the copy that compaction makes.
+    // The entry must leave enough space that compaction's larger copy of it also fits in the log.
     let room = cx.settings.max_message_size as usize + FRAME_PADDING;
     if ViewEntry::header_len(0) + METADATA_MAX + data.len() > room {
         return Err(TOO_LARGE);
@@ -47,7 +47,7 @@ pub(super) fn append(
     let count = interceptors.index.then(|| messages(data)).flatten();
     let metadata = BrokerEntryMetadata {
         broker_timestamp: interceptors.timestamp.then_some(now.wall_ms),
-        // Of a batch it is the index of the last message.
+        // For a batch, the index is that of its last message.
         index: count.map(|count| topic.state.next_index.saturating_add(count - 1)),
     };
     let mut whole = BytesMut::with_capacity(METADATA_MAX + data.len());

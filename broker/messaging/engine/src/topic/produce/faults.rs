@@ -1,4 +1,5 @@
-//! Planted faults between a topic and its log. Each must end in an assertion, not in an answer that says "stored".
+//! Injects faults between a topic and its log. Each fault must trigger an assertion, never a
+//! response that reports the entry as stored.
 
 #![allow(clippy::unwrap_used)]
 

@@ -1,7 +1,8 @@
-//! What the children of a segment get of its producers.
+//! The producer state that a scalable topic's segment passes on to its child segments.
 //!
-//! A V5 client opens a new producer on each child, and says nothing of its old one. One with an initial sequence id even begins
-//! there again, with new messages. So only the sequence ids of a producer that has *ended*, by CLOSE_PRODUCER, are passed on.
+//! A V5 client opens a new producer on each child, with no reference to its old one. A producer
+//! with an initial sequence id even restarts at that id, with new messages. So sequence ids are
+//! passed on only for producers that have *ended* with CLOSE_PRODUCER.
 
 use vela_base::format::Feature;
 use vela_log::sequences::SequenceId;
@@ -12,14 +13,15 @@ use crate::admin::{Answer, Heritage, Responder};
 use crate::commit::CommitLog;
 use crate::topic::{Topic, TopicContext};
 
-/// Bytes of names in one answer. The others follow on further pages.
+/// Maximum bytes of producer names in one response. The remaining names follow on further pages.
 const PAGE_BYTES: usize = 32 << 10;
 
 fn ended_key(id: SequenceId) -> String {
     format!("ended/{id}")
 }
 
-/// The name that an application has given to a producer of a segment.
+/// Returns the application's name for a segment's producer, without the segment suffix that the
+/// client adds.
 fn own_name<'a>(topic: &Topic, name: &'a str) -> Option<&'a str> {
     Some(without_segment(name, topic.name.segment()?.id)).filter(|it| *it != name)
 }
@@ -28,7 +30,8 @@ fn has_ended(topic: &Topic, id: SequenceId) -> bool {
     topic.state.properties.contains_key(&ended_key(id))
 }
 
-/// A client has closed its producer. On a sealed segment it does that to go on with the children.
+/// Records that a client has closed its producer. Ignored on a sealed segment, where clients close
+/// producers only to continue on the child segments.
 pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: SequenceId) {
     let is_allowed = cx
         .engine
@@ -41,7 +44,7 @@ pub(super) fn note_end(topic: &mut Topic, cx: &mut TopicContext<'_>, id: Sequenc
     }
 }
 
-/// The producer is back, or forgotten.
+/// Clears the record that a producer has ended, because it has reconnected or its state is dropped.
 pub(super) fn forget_end(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
     if topic.name.segment().is_some() && has_ended(topic, id) {
         let state = topic.state.change(&mut commits.checkpoint);
@@ -83,7 +86,7 @@ pub(crate) fn report(
     topic.answer_after_commit(cx, responder, Answer::Heritage(Box::new(heritage)));
 }
 
-/// A repetition changes nothing.
+/// Applies the producer state inherited from a parent segment. Idempotent.
 pub(crate) fn inherit(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -114,7 +117,8 @@ fn inherited_key(id: SequenceId) -> String {
     format!("inherited/{id}")
 }
 
-/// The highest sequence id of a producer in this segment, or else in those before it; -1 without any.
+/// Returns a producer's highest sequence id in this segment, or else the one inherited from
+/// ancestor segments, or -1 if there is none.
 #[inline]
 pub(super) fn highest(topic: &Topic, id: SequenceId) -> i64 {
     let own = topic.state.sequences.highest(id).filter(|it| *it >= 0);
@@ -133,7 +137,7 @@ fn inherited(topic: &Topic, id: SequenceId) -> Option<i64> {
     ))
 }
 
-/// Deduplication forgets a producer.
+/// Drops a producer's inherited state when deduplication evicts the producer.
 pub(super) fn forget(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) {
     forget_end(topic, commits, id);
     if inherited(topic, id).is_some() {

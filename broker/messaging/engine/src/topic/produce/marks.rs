@@ -1,8 +1,10 @@
-//! Marks: which entries a topic has stored of each Vela cluster that replicates to it.
+//! Replication marks: which entries a topic has stored from each Vela cluster that replicates to
+//! it.
 //!
-//! A mark is a list of [`Run`]s in a property of the topic. The end of the last run is a sequence of the log, so it is
-//! committed together with its entry. Unlike those of deduplication it is kept whatever the policies say, and for as
-//! long as the topic.
+//! A mark is a list of ranges of source entries ([`Run`]s), stored in a topic property. The end of
+//! the last range is stored like a producer's sequence id, so it is committed together with its
+//! entry. Unlike deduplication state, a mark is kept regardless of policies, for the lifetime of
+//! the topic.
 
 use bytes::{Buf, BufMut};
 use vela_base::format::Feature;
@@ -21,19 +23,21 @@ use crate::topic::clients::OpenError;
 use crate::topic::footprint::Size;
 use crate::topic::{Topic, TopicContext};
 
-/// Runs in a mark. Then the oldest is forgotten, and entries before the others are stored again if they come again.
+/// Maximum number of source entry ranges in a replication mark. Beyond this the oldest range is
+/// dropped, and entries before the remaining ranges are stored again if they are resent.
 const RUNS_MAX: usize = 16;
 const RUN_BYTES: usize = 32;
-/// What the property of a mark is charged.
+/// The memory charged for the topic property of one replication mark, in bytes.
 pub(crate) const COST: u64 = cost::ITEM + (RUNS_MAX * RUN_BYTES) as u64;
 
-/// A stretch of one source ledger in which the replicator has left out only what does not travel.
+/// A range of one source ledger from which all entries that are to be replicated have been stored.
 #[derive(Copy, Clone)]
 struct Run {
-    /// The ledger's [stamp](vela_codec::replication), which tells it from others that had its id.
+    /// The source ledger's [stamp](vela_codec::replication) (topic creation and ledger opening
+    /// times), which distinguishes it from other ledgers with the same id.
     stamp: u64,
     first: Position,
-    /// The last entry that is stored; before `first` if none is.
+    /// The id of the last stored entry; less than that of `first` if the range is empty.
     last: i64,
 }
 
@@ -50,7 +54,8 @@ impl Run {
         self.is_of(source, stamp) && self.last == source.entry - 1
     }
 
-    /// Whether an entry seems to be an earlier one of the same log. This alone relies on the source's clock.
+    /// Returns whether an entry appears to precede this range in the same source topic. This is the
+    /// only check that relies on the source's clock.
     fn follows(&self, source: Position, stamp: u64) -> bool {
         let is_older = source.ledger < self.first.ledger
             && is_same_topic(stamp, self.stamp)
@@ -59,7 +64,8 @@ impl Run {
     }
 }
 
-/// The run that grows is the last one.
+/// The ranges of source entries that are stored from one cluster. The last range is the one being
+/// extended.
 struct Mark(Vec<Run>);
 
 fn property(id: SequenceId) -> String {
@@ -102,7 +108,8 @@ impl Mark {
         runs.min_by_key(|(_, run)| (opened_ms(run.stamp), run.first))
     }
 
-    /// Puts the run last that an entry continues or begins.
+    /// Moves the range that the entry `first` continues to the end of the list, or starts a new
+    /// range there.
     fn turn_to(&mut self, first: Position, stamp: u64) {
         if let Some(index) = self
             .0
@@ -120,7 +127,8 @@ impl Mark {
     }
 }
 
-/// The last entry of its source's present topic that a mark has, and the stamp of its ledger.
+/// Returns the last stored entry from the current incarnation of the source topic, and its ledger's
+/// stamp.
 pub(super) fn end(state: &TopicState, id: SequenceId) -> Option<(Position, u64)> {
     let Mark(runs) = Mark::of(state, id);
     let topic = runs.last()?.stamp;
@@ -139,12 +147,13 @@ fn all(state: &TopicState) -> impl Iterator<Item = (&str, SequenceId)> {
         .filter_map(|(id, it)| Some((Replicator::source(it.name.strip_prefix(MARK_PREFIX)?)?, id)))
 }
 
-/// [`end`] for each cluster that has a mark.
+/// Returns the result of [`end`] for each source cluster that has a replication mark.
 pub(crate) fn ends(state: &TopicState) -> impl Iterator<Item = (&str, Position, u64)> {
     all(state).filter_map(|(cluster, id)| end(state, id).map(|(at, stamp)| (cluster, at, stamp)))
 }
 
-/// Whether a cluster's entries have arrived in the order of its log. Filling a gap breaks that.
+/// Returns whether a cluster's entries have arrived in source order. Resending a gap breaks that
+/// order.
 pub(crate) fn is_in_order(state: &TopicState, cluster: &str) -> bool {
     !all(state).any(|(name, id)| name == cluster && state.properties.contains_key(&refilled(id)))
 }
@@ -153,7 +162,8 @@ fn refilled(id: SequenceId) -> String {
     format!("refilled/{id}")
 }
 
-/// Finds or creates the mark of a replicator. `None` if the topic remembers too many producers.
+/// Finds or creates the replication mark for a remote replicator. Returns `None` if the topic
+/// already tracks too many producers.
 pub(super) fn register(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -179,7 +189,8 @@ pub(super) fn register(
     Ok(dedup::register(topic, cx, &name))
 }
 
-/// Decides whether an entry was stored before. If not, the last run of the mark is ready for it.
+/// Decides whether a replicated entry is a duplicate. If it is new, prepares the mark's last range
+/// to include it.
 pub(super) fn judge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -190,7 +201,8 @@ pub(super) fn judge(
     if mark.0.iter().any(|run| run.contains(source, stamp)) {
         return Ok(Judgment::Duplicate);
     }
-    // Between two producers replication may have been off.
+    // Replication may have been disabled between two producer sessions, so a new producer continues
+    // a range only without a gap.
     let continues = mark.0.last().is_some_and(|run| match producer.has_run {
         true => run.is_of(source, stamp) && run.last < source.entry,
         false => run.ends_just_before(source, stamp),
@@ -210,7 +222,8 @@ pub(super) fn judge(
             let state = topic.state.change(&mut cx.commits.checkpoint);
             cx.commits.set_property(state, &refilled(id), &[1]);
         }
-        // In this order no crash loses the end of the old run, or gives it to the new one.
+        // This order of writes ensures that a crash neither loses the end of the old range nor
+        // attributes it to the new range.
         mark.save(topic, cx.commits, id);
         replicator::begin_source_ledger(topic, cx.commits, id, source.ledger)?;
         mark.turn_to(source, stamp);

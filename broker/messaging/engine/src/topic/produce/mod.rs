@@ -46,34 +46,40 @@ pub(super) use self::replicator::parse_position;
 pub(super) struct Producer {
     pub(super) client: ClientRef,
     pub(super) name: String,
-    /// SENDs that wait for the log.
+    /// The number of SENDs that wait for the log to commit.
     pub(super) pending: u32,
-    /// The request id of its CLOSE_PRODUCER, which is answered when `pending` is 0.
+    /// The request id of the producer's CLOSE_PRODUCER, which is answered once `pending` is 0.
     closing: Option<u64>,
     pub(super) inbound: Traffic,
     /// Messages that were dropped because its connection had too many unanswered SENDs to non-persistent topics.
     pub(super) dropped: Meter,
-    /// Duplicates after its first new message. A client resends only before that.
+    /// The number of duplicates received after the producer's first new message. Genuine resends
+    /// come only before that message.
     pub(super) repeated_ids: u64,
-    /// One of its messages could not be stored. No later one is, since it would overtake the one that is sent again.
+    /// Whether one of the producer's messages could not be stored. All later messages are then
+    /// rejected, since they would overtake the resent one.
     failed: bool,
-    /// The broker is closing it. Its SENDs are ignored, and it is closed when `pending` is 0.
+    /// Set while the broker is closing the producer. New SENDs are ignored, and the producer is
+    /// closed once `pending` is 0.
     draining: Option<CloseReason>,
-    /// It has begun or continued the last run of its [mark](marks).
+    /// Whether this replicator's producer has started or extended the last range of its
+    /// [replication mark](marks).
     has_run: bool,
-    /// SENDs to a sealed segment, whose errors wait for its children. The session bounds them as unanswered ones.
+    /// SENDs to a sealed segment whose error responses are withheld until the child segments are
+    /// available. Bounded by the session's limit on unanswered SENDs.
     withheld: Vec<SendId>,
-    /// Its number among the topic's sequences, with deduplication or a mark.
+    /// The producer's id in the topic's table of sequence ids, if it uses deduplication or a
+    /// replication mark.
     sequence: Option<SequenceId>,
-    /// A copy of that sequence's [floor](overtaking).
+    /// A cached copy of the producer's [floor](overtaking), its highest non-delayed sequence id.
     floor: Option<i64>,
     seen: seen_ids::SeenIds,
     pub(super) transaction: Option<Box<super::transactions::participant::LastTransaction>>,
-    /// Its PRODUCER command.
+    /// The PRODUCER command that opened this producer.
     pub(super) open: Box<OpenProducer>,
 }
 
-/// What the schema registry has to decide about a producer, if anything.
+/// Returns the schema registry query needed to admit a producer, if any.
 fn schema_query(cx: &Context, open: &mut OpenProducer) -> Option<SchemaQuery> {
     match std::mem::replace(&mut open.schema, OpenSchema::Absent) {
         // Vela's replicator sends the target's own schema, which only Pulsar needs. Storing it could undo a deletion.
@@ -101,8 +107,8 @@ fn refuse(cx: &mut TopicContext<'_>, client: ClientRef, open: Box<OpenProducer>,
 }
 
 impl Topic {
-    /// PRODUCER. The checks are in Pulsar 5.0.1's order: limit, quota, encryption, schema, access mode, termination,
-    /// address, name.
+    /// Handles a PRODUCER command. The checks run in Pulsar 5.0.1's order: limit, quota,
+    /// encryption, schema, access mode, termination, address, name.
     pub(super) fn open_producer(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -137,14 +143,16 @@ impl Topic {
             );
         }
         if open.has_stamps() && self.name_holder(&open).is_some() {
-            // The source has given up that producer. Each attempt begins at or before the mark, so none leaves a gap.
+            // The source cluster has abandoned its old producer, so replace it. Each new attempt
+            // starts at or before the last stored entry, so no gap arises.
             closing::close(self, cx, CloseReason::Replaced, |old| {
                 Some(&old.name) == open.name.as_ref()
             });
         }
         let holder = self.name_holder(&open);
         let verdict = match (self.check_access(&open, holder.is_some()), holder) {
-            // The holder may be the client's own former connection, whose peer is gone.
+            // The name may be held by a dead earlier connection of the same client, so probe that
+            // connection first.
             (Err(error), Some(holder)) if holder != client.session => {
                 let opening = Opening::Producer(open);
                 return cx
@@ -264,13 +272,14 @@ impl Topic {
         Ok(())
     }
 
-    /// An operator says that the fenced producers of a segment are gone.
+    /// Clears a segment's list of fenced connections, after an operator has confirmed that those
+    /// producers are gone.
     pub(crate) fn forget_fenced(&mut self) {
         self.access.fenced.clear();
         self.access.barred.clear();
     }
 
-    /// Connected producers that are not replicators.
+    /// Returns the number of connected producers, excluding replicators.
     pub(super) fn publishers(&self) -> usize {
         self.producers
             .values()
@@ -278,13 +287,13 @@ impl Topic {
             .count()
     }
 
-    /// The session whose producer has the name that this one asks for.
+    /// Returns the session of the producer that already has the requested name, if any.
     fn name_holder(&self, open: &OpenProducer) -> Option<SessionRef> {
         let key = self.producer_names.get(open.name.as_ref()?)?;
         Some(self.producers[*key].client.session)
     }
 
-    /// How a producer may share the topic.
+    /// Decides whether the producer gets shared or exclusive access, is queued, or is rejected.
     fn check_access(&self, open: &OpenProducer, name_taken: bool) -> Result<Verdict, OpenError> {
         if self.state.terminated.is_some() {
             return Err((
@@ -328,8 +337,9 @@ impl Topic {
         Err((ServerError::ProducerBusy, text))
     }
 
-    /// A name for a producer that has none. The log's epoch is that of this start of the broker. In a cluster the
-    /// broker's id is, and the number is its core's, because a shard may leave the broker and come back.
+    /// Generates a unique name for a producer that has none. A standalone broker uses the log's
+    /// epoch, which identifies this broker start. A cluster uses the broker's id and a per-core
+    /// counter, because a shard may leave the broker and return.
     fn generate_name(&self, cx: &mut TopicContext<'_>) -> String {
         if let Some(broker) = cx.engine.cluster.as_ref().map(|map| map.me) {
             let (core, number) = (cx.engine.core, cx.engine.next_id());
@@ -342,7 +352,8 @@ impl Topic {
         format!("{cluster}-{epoch}-{shard}-{topic}-{number}")
     }
 
-    /// The number under which the entries of a new producer are remembered, if they are.
+    /// Returns the id under which a new producer's sequence ids are tracked, or `None` if they are
+    /// not tracked.
     fn sequence_for(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -367,7 +378,8 @@ impl Topic {
         })
     }
 
-    /// Adds a producer that has a name, unless deduplication has no room for it. With an epoch its access is exclusive.
+    /// Adds a named producer, unless the deduplication limit on producers rejects it. If `epoch` is
+    /// set, the producer gets exclusive access.
     fn admit(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -384,7 +396,8 @@ impl Topic {
             access::begin_epoch(self, cx.commits, epoch);
             self.access.fenced.retain(|it| *it != open.address);
         }
-        // What is stored under a replicator's name is a source position, not a sequence id.
+        // For a replicator, the stored value is a position in the source cluster, not a sequence
+        // id.
         let own = sequence.filter(|_| open.replicator.is_none());
         let opened = ClientEvent::ProducerOpened {
             request_id: open.request_id,
@@ -443,7 +456,8 @@ impl Topic {
         Some(producer)
     }
 
-    /// CLOSE_PRODUCER waits for the producer's pending SENDs. A lost connection, which has no request id, does not.
+    /// Closes a producer. CLOSE_PRODUCER waits for the producer's pending SENDs; a lost connection
+    /// (no request id) does not.
     pub(super) fn close_producer(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -470,7 +484,8 @@ impl Topic {
         access::promote(self, cx);
     }
 
-    /// Answers CLOSE_PRODUCER after what is still queued for the producer: its own opening, and refused SENDs.
+    /// Responds to CLOSE_PRODUCER after the responses still queued for the producer: its
+    /// PRODUCER_SUCCESS and any SEND errors.
     fn answer_close(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -488,7 +503,8 @@ impl Topic {
         }
     }
 
-    /// So many pending SENDs of a producer were answered. The producer may have been closed meanwhile.
+    /// Records that `sends` pending SENDs of a producer were answered. The producer may have been
+    /// closed meanwhile.
     #[inline]
     pub(crate) fn sends_answered(
         &mut self,

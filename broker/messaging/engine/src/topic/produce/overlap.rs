@@ -1,9 +1,11 @@
-//! Batches that were stored in part: finding the sequence ids inside a batch, and extracting its new messages.
+//! Handles batches that are partial duplicates: finds the sequence ids inside a batch, and extracts
+//! its new messages.
 //!
-//! Such a batch comes from an application that restarts at an earlier message: one of its batches spans the point where
-//! it had stopped. Treated as a duplicate, the new messages would be lost. Stored whole, the old ones would be there
-//! twice. Refused, the clients of C++, Python and Go would send it again until they give up. So the new messages are
-//! stored as a batch of their own.
+//! Such a batch comes from an application that restarts at an earlier message, so that one batch
+//! spans the point where it had stopped. Treating the batch as a duplicate would lose the new
+//! messages, and storing it whole would duplicate the old ones. If it were rejected, the C++,
+//! Python and Go clients would resend it until they give up. So the new messages are stored as a
+//! separate batch.
 
 use std::ops::RangeInclusive;
 
@@ -18,15 +20,17 @@ use vela_proto::{
 use crate::context::Context;
 use crate::message::Refusal;
 
-/// Bytes of a batch that count as one unit of a turn's costly commands.
+/// Bytes of an unpacked batch that count as one unit of the per-iteration budget for expensive
+/// commands.
 const UNIT: usize = 64 << 10;
-/// A batch is opened for its ids if it unpacks to this at most, twice what clients put into one, or to so many times its own size. What a producer
-/// can make the broker unpack is bounded with it by what it sends.
+/// A batch is unpacked to read its sequence ids only if it expands to at most `CHEAP` bytes (twice
+/// the clients' batch size) or to `TIMES` times its own size. This bounds the decompression work by
+/// the amount of data that a producer sends.
 const CHEAP: usize = 256 << 10;
 const TIMES: usize = 32;
 
-/// The lowest and the highest sequence id in a batch. `None` if its messages have none, or cannot be seen: they are encrypted, or not what they say, or
-/// unpack to much more than clients send.
+/// Returns the lowest and highest sequence id in a batch. Returns `None` if its messages have no
+/// ids, or the batch is encrypted, malformed or expands too much.
 pub(super) fn ids_inside(data: &[u8], limit: usize) -> Option<RangeInclusive<i64>> {
     look_inside(data, limit, batch::sequence_ids)
 }
@@ -42,7 +46,8 @@ pub(super) fn look_inside<T>(
     look(&payload, count)
 }
 
-/// The new part of a batch, or the error for its producer. Unpacking is costly, so each turn does only some.
+/// Returns a batch of only the messages with sequence ids above `known`, or the error for the
+/// producer. Unpacking is expensive, so it is limited per event loop iteration.
 pub(super) fn take_new(cx: &mut Context, data: &[u8], known: i64) -> Result<BytesMut, Refusal> {
     if cx.turn_units == 0 {
         // Clients open the producer again on this error, and send from there on.
@@ -60,8 +65,8 @@ pub(super) fn take_new(cx: &mut Context, data: &[u8], known: i64) -> Result<Byte
     ))
 }
 
-/// The entry without the messages whose sequence ids are `known` or below, and the bytes that the whole batch unpacked to. `None` if it cannot be taken
-/// apart.
+/// Returns the entry without the messages whose sequence ids are at most `known`, and the unpacked
+/// size of the whole batch. Returns `None` if the batch cannot be split.
 fn new_part(
     data: &[u8],
     known: i64,

@@ -61,18 +61,19 @@ fn bypasses_batch(publish: &Publish) -> bool {
             && Entry::parse(data).is_ok_and(|it| !it.is_for_cluster("") && !is_batch(&it)))
 }
 
-/// The sequence id of a SEND, if it is one whole delayed message.
+/// Returns the sequence id of a SEND if it is a single, unchunked delayed message.
 fn delayed_id(publish: &Publish) -> Option<i64> {
     let is_single = publish.num_messages == 1 && publish.send.kind == SendKind::Message;
     (is_single && bypasses_batch(publish)).then_some(publish.send.sequence_id as i64)
 }
 
-/// Whether a SEND of the Go client is new although a higher id is `known`.
+/// Returns whether a delayed message from the Go client is new although a higher sequence id is
+/// already `known`.
 pub(super) fn is_late(state: &TopicState, id: SequenceId, known: i64, publish: &Publish) -> bool {
     delayed_id(publish).filter(|it| *it < known) > get(state, DELAYED, id)
 }
 
-/// A SEND of the Go client is stored.
+/// Records the sequence id of a stored SEND from the Go client if it is a delayed message.
 pub(super) fn note_delayed(
     topic: &mut Topic,
     commits: &mut CommitLog,
@@ -85,7 +86,8 @@ pub(super) fn note_delayed(
     }
 }
 
-/// The judgment of a SEND, and the floor once it is stored. `known` is the producer's highest id.
+/// Returns the deduplication decision for a SEND, and the producer's floor (highest non-delayed
+/// sequence id) once the SEND is stored. `known` is the producer's highest sequence id.
 #[inline(never)]
 pub(super) fn judge(
     id: SequenceId,

@@ -1,4 +1,4 @@
-//! The file of a package, as the entries of a topic that has no clients.
+//! Stores a package's file as the entries of a topic that has no clients.
 
 use bytes::BytesMut;
 use vela_codec::entry;

@@ -37,7 +37,7 @@ pub(super) const TERMINATED: Refusal = (
 );
 
 impl Limits {
-    /// Why the topic's policies refuse an entry, if they do.
+    /// Returns the error if the topic's policies reject an entry.
     #[inline]
     pub(crate) fn refusal(&self, kind: SendKind, data: &[u8], is_copy: bool) -> Option<Refusal> {
         if !self.encryption && self.delay_ms == 0 && self.message_size == 0 {
@@ -51,7 +51,8 @@ impl Limits {
         if self.encryption && metadata.is_none_or(plain) {
             return Some((ServerError::MetadataError, "Messages must be encrypted"));
         }
-        // What its source has taken under the same limit must fit.
+        // A replicated entry that its source cluster accepted under the same size limit must fit,
+        // so allow for the metadata that replication adds.
         let source = metadata
             .and_then(|view| view.replicated_from)
             .filter(|_| is_copy);
@@ -76,16 +77,16 @@ impl Limits {
     }
 }
 
-/// What was accepted of a run of SENDs.
+/// Totals for the accepted SENDs among a group of consecutive SENDs from one producer.
 #[derive(Default)]
 struct Accepted {
-    /// Entries that were stored, and what is in them.
+    /// The number of stored entries, followed by their message, byte and chunk counts.
     entries: u32,
     messages: u64,
     bytes: u64,
     chunks: u64,
     sizes: Sizes,
-    /// What the rates are charged for. It includes duplicates.
+    /// The messages and bytes to charge to the publish rate limits, including duplicates.
     charged: Rate,
 }
 
@@ -183,7 +184,8 @@ impl Topic {
         }
     }
 
-    /// The entries of these receipts are committed: the confirmed position moves, and consumers may see them.
+    /// Handles the commit of the entries in `run`: advances the topic's last confirmed position,
+    /// which makes them visible to consumers.
     #[inline]
     pub(crate) fn confirm(&mut self, cx: &mut TopicContext<'_>, run: &[Receipt], arrived_ms: u64) {
         let Some(&Receipt { position, .. }) =
@@ -204,7 +206,7 @@ impl Topic {
         self.mark_dirty(cx.dirty);
     }
 
-    /// A duplicate gets its receipt after that of the original.
+    /// Sends the receipt for a duplicate, ordered after the original's receipt.
     fn answer_duplicate(&mut self, cx: &mut TopicContext<'_>, producer: ProducerKey, send: SendId) {
         let (client, run) = (
             send.client,
@@ -229,7 +231,8 @@ impl Topic {
         });
     }
 
-    /// An error takes its turn among the receipts, unless the log commits nothing for now.
+    /// Rejects a SEND. The error is sent in order with the pending receipts, unless the log is
+    /// currently unable to commit.
     fn refuse_send(
         &mut self,
         cx: &mut TopicContext<'_>,
@@ -301,7 +304,8 @@ impl Topic {
         }
     }
 
-    /// Stores what deduplication does not know of an entry.
+    /// Stores an entry with deduplication: only the messages that are not already stored are
+    /// appended.
     #[inline(never)]
     fn store_once(
         &mut self,
@@ -365,7 +369,7 @@ impl Topic {
         }
     }
 
-    /// Stores an entry of this broker's own in the current ledger: a marker, or a part of a package.
+    /// Appends a broker-generated entry, a marker or part of a package, to the current ledger.
     #[cold]
     pub(crate) fn append_marker(
         &mut self,
@@ -391,7 +395,8 @@ impl Topic {
         self.append(cx.commits, data, sequence)
     }
 
-    /// Appends an entry to the log and to the topic's index. `sequence` is what deduplication is to remember of it.
+    /// Appends an entry to the log and to the topic's index. `sequence` is the producer and
+    /// sequence id to record for deduplication.
     #[inline]
     pub(super) fn append(
         &mut self,
@@ -406,7 +411,8 @@ impl Topic {
             return Err(NOT_INDEXED);
         };
         let position = Position::new(ledger.id, ledger.entries);
-        // A session has verified the checksum, or the broker has just made it.
+        // The checksum needs no check: the session has verified it, or the broker has just computed
+        // it.
         let appended = commits.log.append_verified(id, position, sequence, data);
         let appended = appended.map_err(|_| TOO_LARGE)?;
         // An entry that is missing in the index would never be delivered, so it gets no receipt.
@@ -431,7 +437,8 @@ impl Topic {
         })
     }
 
-    /// Counts the stored entries, and that their producer waits for the receipts.
+    /// Updates the traffic counters for the stored entries, and the producer's number of pending
+    /// SENDs.
     #[inline]
     fn count(&mut self, cx: &mut TopicContext<'_>, producer: ProducerKey, accepted: &Accepted) {
         let &Accepted {

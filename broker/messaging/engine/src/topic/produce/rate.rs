@@ -1,4 +1,5 @@
-//! A topic's publish rate. The rules of holding and releasing connections are in [`crate::limits`].
+//! A topic's publish rate limit. The rules for pausing and resuming connections are in
+//! [`crate::limits`].
 
 use vela_limiter::{PublishRate, RateLimiter, Reason};
 
@@ -36,7 +37,7 @@ pub(crate) fn charge(
         .charge(cx.engine, session, topic.group, published, cx.now);
 }
 
-/// Releases the connections whose debt is paid.
+/// Resumes the paused connections once the publish rate limiter is out of debt.
 pub(crate) fn release_due(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     release(topic, cx, RELEASES_PER_TICK);
 }
@@ -49,7 +50,7 @@ fn release(topic: &mut Topic, cx: &mut TopicContext<'_>, most: usize) {
     }
 }
 
-/// Sets the rate, and releases at once the connections that it no longer holds.
+/// Sets the publish rate limit, and immediately resumes the connections that no longer exceed it.
 fn set(topic: &mut Topic, cx: &mut TopicContext<'_>, rate: Rate) {
     let time = nanos(cx.now);
     match &mut topic.rate {
@@ -66,7 +67,8 @@ fn set(topic: &mut Topic, cx: &mut TopicContext<'_>, rate: Rate) {
     release(topic, cx, usize::MAX);
 }
 
-/// Releases all connections, before the topic is deleted or leaves the core.
+/// Removes the publish rate limit and resumes all paused connections, before the topic is deleted
+/// or leaves the core.
 pub(crate) fn remove(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     set(topic, cx, Rate::default());
 }

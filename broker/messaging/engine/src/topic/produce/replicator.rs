@@ -1,11 +1,14 @@
-//! Entries that a replicator of another cluster publishes.
+//! Handles entries published by another cluster's replicator.
 //!
-//! A replicator passes on the entries of many producers with their own sequence ids, so deduplication cannot use the replicator's name and those
-//! ids together. It uses the entry's position in the source cluster or, with an older source, the original producer's name ([`Replicator`]).
-//! The entries of another Vela are compared with its [mark](marks), also without deduplication.
+//! A replicator forwards the entries of many producers with their own sequence ids, so
+//! deduplication cannot combine those ids with the replicator's name. It uses the entry's position
+//! in the source cluster or, with an older source, the original producer's name ([`Replicator`]).
+//! Entries from another Vela cluster are checked against its [replication mark](marks), even if
+//! deduplication is disabled.
 //!
-//! No entry may overtake one that was refused: it would raise the stored position, and the refused entry would then count as a duplicate. So a
-//! refusal fails all later SENDs too, and closes the producer. The source opens it again and resends in order.
+//! No entry may overtake a rejected one: it would raise the stored position, and the rejected entry
+//! would then count as a duplicate. So a rejection fails all later SENDs too, and closes the
+//! producer. The source reopens it and resends in order.
 
 use vela_codec::entry::{Entry, SOURCE_POSITION};
 use vela_codec::replication::{MARKER_RECEIPT, stamp_of};
@@ -30,10 +33,12 @@ use crate::topic::{Topic, TopicContext};
 use vela_base::invariant::broken;
 use vela_log::{Position, Record, SequenceId};
 
-/// The longest name of an original producer that is remembered, bytes. Entries with a longer one are not deduplicated.
+/// Maximum length in bytes of an original producer's name for deduplication. Entries with a longer
+/// name are not deduplicated.
 const ORIGIN_NAME_MAX: usize = 4096;
 
-/// The one refusal that later entries may pass: an entry without a position has no place in their order.
+/// The only SEND error that does not fail later entries too: an entry without a source position has
+/// no place in their order.
 pub(super) const NO_POSITION: Refusal = (
     ServerError::PersistenceError,
     "the replicated message has no valid property __MSG_PROP_REPL_SOURCE_POSITION, which deduplication needs",
@@ -62,7 +67,8 @@ fn is_marker(send: &SendId, entry: &Entry<'_>) -> bool {
     send.kind == SendKind::Marker || metadata.is_some_and(|view| view.marker_type.is_some())
 }
 
-/// The name in a producer's PRODUCER_SUCCESS.
+/// Returns the producer name for PRODUCER_SUCCESS. For a Vela replicator that asks for it, the name
+/// field carries the replication handshake (greeting).
 pub(super) fn answered_name(
     topic: &Topic,
     cx: &TopicContext<'_>,
@@ -81,7 +87,8 @@ pub(super) fn answered_name(
     .after(name)
 }
 
-/// The refusal of entries for which the rate of their topic or its group would stop the connection of other topics.
+/// Returns an error for replicated entries if the publish rate limit of their topic or resource
+/// group would pause a connection that other topics share.
 #[cold]
 pub(super) fn rate_refusal(
     topic: &Topic,
@@ -149,10 +156,12 @@ pub(super) fn judge(
     let (Some(id), Ok(entry)) = (producer.sequence, Entry::parse(publish.frame.rest())) else {
         return Ok(Judgment::Plain);
     };
-    // An application that republishes a replicated message keeps its old position. The replicator appends its own.
+    // Use the last source position: an application that republishes a replicated message keeps the
+    // old one, and the replicator appends its own.
     let source = || parse_position(entry.property_values(SOURCE_POSITION).last()?);
     if producer.open.has_stamps() {
-        // The session drops a highest sequence id that is below the sequence id.
+        // Read the stamp from the raw command, because the session drops a `highest_sequence_id`
+        // that is below the sequence id.
         let stamp = stamp_of(publish.frame.command());
         return marks::judge(topic, cx, (key, id), source().zip(stamp).ok_or(NO_STAMP)?);
     }
@@ -200,7 +209,8 @@ fn judge_by_position(
     Ok(Judgment::New(producer, source.entry))
 }
 
-/// A crash between this record and the entry loses nothing: all earlier ledgers are stored, and nothing of this one.
+/// Logs that a replicator continues with a new source ledger. A crash between this record and the
+/// entry loses nothing: all earlier ledgers are stored, and nothing of this one is.
 pub(super) fn begin_source_ledger(
     topic: &mut Topic,
     commits: &mut CommitLog,

@@ -14,15 +14,17 @@ use crate::commit::CommitLog;
 use crate::message::{Publish, SendKind};
 use crate::topic::Topic;
 
-/// Ranges of skipped ids for one producer. Then the lowest is forgotten, and its ids count as duplicates. If the producer is known to
-/// send single messages late, the lowest two are joined instead, and the stored ids between them count as new.
+/// Maximum number of ranges of skipped sequence ids per producer. Beyond this the lowest range is
+/// dropped, and its ids count as duplicates. If the producer is known to send single messages late,
+/// the lowest two ranges are merged instead, and the stored ids between them count as new.
 const GAPS_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct SeenIds {
-    /// The highest stored id. The log's own mark is lower after a batch whose ids have gaps.
+    /// The highest stored sequence id. The value recorded in the log is lower after a batch whose
+    /// ids have gaps.
     highest: i64,
-    /// In rising order.
+    /// The ranges of skipped sequence ids, in ascending order.
     gaps: Vec<Range<i64>>,
     /// The producer has sent chunks, or had gaps stored when it last closed.
     reorders: bool,
@@ -65,7 +67,8 @@ impl SeenIds {
         }
     }
 
-    /// Notes the ids of a stored SEND, after which the log's mark is `known`.
+    /// Records the sequence ids of a stored SEND. `known` is the highest id recorded in the log
+    /// after it.
     pub(super) fn note(&mut self, publish: &Publish, known: i64, limit: u32) {
         let is_consecutive = known == self.highest.saturating_add(publish.num_messages.into())
             && publish.send.sequence_id as i64 == self.highest.saturating_add(1);
@@ -88,12 +91,14 @@ fn ids_of(publish: &Publish, limit: u32) -> Vec<i64> {
         .unwrap_or_else(|| vec![named])
 }
 
-/// Other producers keep their order, and their applications may count on a lower id being dropped, as Pulsar does.
+/// Returns whether the producer may send sequence ids out of order. Other producers keep their
+/// order, and their applications may rely on a lower id being dropped, as in Pulsar.
 fn may_reorder(producer: &Producer) -> bool {
     !producer.open.user_named || producer.open.delays_late || producer.seen.reorders
 }
 
-/// Corrects a judgment by the highest id alone, which would drop messages that were never stored.
+/// Corrects a deduplication decision that was based only on the highest sequence id and would drop
+/// messages that were never stored.
 pub(super) fn review(
     producer: &mut Producer,
     (id, known): (SequenceId, i64),
@@ -115,7 +120,8 @@ pub(super) fn review(
             Judgment::New(id, highest)
         };
     }
-    // A client resends only after a reconnect. So this batch is from a replay, and has gaps in its ids.
+    // A client resends only after a reconnect, so on a first connection this batch comes from an
+    // application's replay and has gaps in its ids.
     if judgment == Judgment::Duplicate
         && producer.open.epoch == 0
         && ids.iter().any(|it| *it > seen.highest)
@@ -129,7 +135,8 @@ pub(super) fn review(
     judgment
 }
 
-/// Takes the ids of a producer out of the topic's properties, where they would become outdated.
+/// Loads a producer's skipped sequence ids and removes them from the topic's properties, where they
+/// would become outdated.
 pub(super) fn take(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) -> SeenIds {
     let stored = topic
         .state
@@ -160,7 +167,8 @@ pub(super) fn take(topic: &mut Topic, commits: &mut CommitLog, id: SequenceId) -
     }
 }
 
-/// Stores the ids of a producer that closes, if the log's mark does not say the same.
+/// Stores a closing producer's skipped sequence ids, unless the highest id in the log already says
+/// the same.
 pub(super) fn store(
     topic: &mut Topic,
     commits: &mut CommitLog,

@@ -51,7 +51,8 @@ pub(crate) fn terminate(topic: &mut Topic, cx: &mut TopicContext<'_>, responder:
     topic.respond_after_commit(cx, Response::Terminated { at, responder });
 }
 
-/// The termination is committed: producers are closed, and the next poll notifies the consumers.
+/// Handles the commit of the topic's termination: closes the producers, and lets the next poll
+/// notify the consumers.
 pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if std::mem::replace(&mut topic.terminated, true) {
         return;
@@ -70,8 +71,9 @@ pub(crate) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Whether a segment is sealed, and clients cannot know that yet: its layout does not say so, or the broker that tells them the
-/// layout is gone. They give up 4 s after their first error, and a take-over can last longer. So they get none until then.
+/// Returns whether a segment is sealed but clients cannot discover that yet, because the layout
+/// does not show it or the broker that serves the layout is down. Clients give up 4 s after their
+/// first error and a takeover can last longer, so errors are withheld until then.
 pub(crate) fn awaits_children(topic: &Topic, cx: &crate::Context) -> bool {
     let is_unserved = || {
         let shard = shard_of_stored(topic.name.base(), cx.routing.shards());
@@ -81,7 +83,8 @@ pub(crate) fn awaits_children(topic: &Topic, cx: &crate::Context) -> bool {
         && (cx.metadata.segment(&topic.name)).is_some_and(|(_, it)| it.is_active() || is_unserved())
 }
 
-/// Sends the errors that have waited, or looks again soon.
+/// Sends the withheld SEND errors of a sealed segment if its children are now available, or else
+/// schedules another check.
 pub(crate) fn review_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if !awaits_children(topic, cx.engine) {
         (topic.producers.keys().into_iter()).for_each(|key| refuse_withheld(topic, cx, key));
@@ -91,12 +94,13 @@ pub(crate) fn review_withheld(topic: &mut Topic, cx: &mut TopicContext<'_>) {
 }
 
 pub(super) fn review_later(topic: &Topic, cx: &mut TopicContext<'_>) {
-    // Equal deadlines make one timer.
+    // Round the deadline so that repeated calls share one timer.
     let at = (cx.now.ms + 1).next_multiple_of(REVIEW_MS);
     cx.timers.set(at, topic.timer(TopicTimer::Withheld));
 }
 
-/// The error of a producer that has waited long for the children. Clients try again after it.
+/// Returns the retriable error for a producer that has waited too long for a sealed segment's
+/// children.
 pub(super) fn no_children(topic: &Topic) -> (ServerError, String) {
     (
         ServerError::MetadataError,
@@ -130,7 +134,7 @@ pub(crate) fn is_finished(topic: &Topic, key: SubscriptionKey) -> bool {
         })
 }
 
-/// Tells a consumer that its topic has ended, or where it continues.
+/// Notifies a consumer that its topic is terminated or has migrated to another cluster.
 #[cold]
 fn announce(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: SubscriptionKey, client: ClientRef) {
     let event = match migration::new_cluster(topic, cx.engine).cloned() {
@@ -144,14 +148,16 @@ fn announce(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: SubscriptionKey, 
     topic.notify_after_commit(cx, client, event);
 }
 
-/// A consumer has joined. If its subscription is finished already, the consumer is notified on its first FLOW only.
+/// Handles a consumer that joins. If its subscription has already reached the end of the topic, the
+/// consumer is notified only on its first FLOW.
 pub(crate) fn consumer_joined(topic: &mut Topic, sub: SubscriptionKey) {
     if is_finished(topic, sub) {
         topic.end_announced.insert(sub);
     }
 }
 
-/// Notifies a consumer that has sent FLOW, if its subscription is finished. That follows the answer to its SUBSCRIBE.
+/// Notifies a consumer that has sent FLOW if its subscription has reached the end of the topic. The
+/// notification follows the response to its SUBSCRIBE.
 #[inline]
 pub(crate) fn announce_on_flow(
     topic: &mut Topic,
@@ -164,7 +170,8 @@ pub(crate) fn announce_on_flow(
     }
 }
 
-/// Notifies the consumers of a subscription, if it is finished: once the last ack is committed, and before its response.
+/// Notifies a subscription's consumers if it has reached the end of the topic. The notification is
+/// sent once the last ack is committed, before that ack's response.
 #[inline]
 pub(crate) fn announce_end(topic: &mut Topic, cx: &mut TopicContext<'_>, sub: SubscriptionKey) {
     if !topic.has_ended {

@@ -10,12 +10,13 @@ use crate::subscription::content::{Content, Hashed, NoMessage, content};
 use crate::subscription::selection::Selection;
 use crate::topic::{Topic, TopicContext};
 
-/// Entries that a scan reads before other topics have their turn.
+/// Number of entries that a backlog scan reads before yielding to other topics.
 const SCAN_PER_ROUND: usize = 256;
-/// How long a scan may take, milliseconds: half of what HTTP waits for a core. It then answers with what it has counted.
+/// Maximum duration of a backlog scan in milliseconds, half of the HTTP thread's timeout for a
+/// core. The scan then returns a partial count.
 const SCAN_MS: u64 = 5000;
 
-/// A running scan.
+/// The state of a backlog scan in progress.
 pub(crate) struct BacklogScan {
     subscription: SubscriptionKey,
     after: Position,
@@ -41,12 +42,14 @@ impl BacklogScan {
         })
     }
 
-    /// `None` = it waits for a block, or has marked the topic to continue in the next round.
+    /// Continues the scan. Returns `None` while it waits for a block, or has yielded and scheduled
+    /// the topic to be polled again.
     pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
         let Some(sub) = topic.subs.find_mut(self.subscription) else {
             return Some(Answer::NoSubscription);
         };
-        // A subscription has its selection only from its first consumer on.
+        // A subscription has selector state only once it has had a consumer, so build a fallback
+        // from its properties.
         let mut idle = match Filter::read(
             &sub.properties(&topic.state),
             cx.engine.settings.selectors_enabled,

@@ -1,9 +1,10 @@
-//! The start of a backlog that is too old, for TTLs, quotas by age and `expireMessages`.
+//! Finds the expired prefix of a backlog, for TTLs, age-based backlog quotas and `expireMessages`.
 //!
-//! Publish times come from producers' clocks, so they need not rise and a binary search would take fresh messages for
-//! old ones. The search reads the entries in order instead, and stops at the first fresh one. It passes without
-//! reading those that the broker itself stored before the time: they are old whatever they say, so a clock that is
-//! ahead keeps nothing either. With `ttlFromDeliveryTime` it has to read those too.
+//! Publish times come from producers' clocks, so they need not increase, and a binary search could
+//! mistake fresh messages for old ones. The search instead reads the entries in order and stops at
+//! the first fresh one. Entries that the broker itself stored before the cutoff are skipped without
+//! reading: they are old whatever their publish time, so a producer clock that runs ahead cannot
+//! retain them. With `ttlFromDeliveryTime` those entries must be read too.
 
 use vela_log::sorted::Target;
 use vela_log::{Position, Read, ReadHint};
@@ -13,8 +14,8 @@ use crate::subscription::content::delivery_time;
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext};
 
-/// The last entry of which memory tells that the broker had stored it before a time. The index of the sorted entries may know of a
-/// later one.
+/// Returns the last entry that is known from in-memory data to have been stored before `before_ms`.
+/// The index of the sorted tables may know a later one.
 pub(super) fn stored_before(
     topic: &Topic,
     cx: &mut TopicContext<'_>,
@@ -25,7 +26,8 @@ pub(super) fn stored_before(
         .ledgers()
         .take_while(|ledger| (1..before_ms).contains(&ledger.closed_ms))
         .last();
-    // A shard that was not written to since the start has no sample otherwise.
+    // Add a write-time sample: a shard that has not been written to since the broker started would
+    // have none.
     commits.write_times.note(commits.log.committed(), now.ms);
     let age_ms = now.wall_ms.saturating_sub(before_ms);
     let block = commits
@@ -39,17 +41,19 @@ pub(super) fn stored_before(
     )
 }
 
-/// A running search.
+/// The state of a search for backlog entries older than a cutoff time.
 pub(crate) struct AgeSearch {
-    /// Entries from before this time are old; milliseconds since the Unix epoch.
+    /// The cutoff: entries from before this time are old. In milliseconds since the Unix epoch.
     before_ms: u64,
     /// The backlog begins after this position.
     pub(crate) from: Position,
     /// Entries up to here need not be read to know that they are old.
     known: Position,
-    /// The same with `ttlFromDeliveryTime`.
+    /// Entries up to here were found old by an earlier search, so they need not be read even with
+    /// `ttlFromDeliveryTime`.
     resumed: Position,
-    /// The index of the sorted entries may know of later ones.
+    /// Whether the index of the sorted tables must still be consulted, because it may advance
+    /// `known`.
     asks_index: bool,
     /// The last entry that was checked.
     at: Position,
@@ -58,7 +62,7 @@ pub(crate) struct AgeSearch {
     pub(crate) old: Option<Position>,
     /// When the first entry of the backlog was published, once it was read.
     pub(crate) first_ms: Option<u64>,
-    /// An old entry is not old by its delivery time.
+    /// Whether an entry that is old by its publish time has a delivery time after the cutoff.
     has_delayed: bool,
 }
 
@@ -86,13 +90,14 @@ impl AgeSearch {
         }
     }
 
-    /// An earlier search has found the entries up to `old` to be too old.
+    /// Skips the entries up to `old`, which an earlier search has already found too old.
     pub(crate) fn resume(&mut self, old: Position) {
         self.known = self.known.max(old);
         self.resumed = old;
     }
 
-    /// The old entries are about to be discarded. Notes for diagnoses if delayed messages are known to be among them.
+    /// Records for the diagnosis whether delayed messages are known to be among the old entries
+    /// that are about to be discarded.
     pub(crate) fn note_early_expiry(&self, topic: &mut Topic, cx: &TopicContext<'_>) {
         let waits = |old| {
             topic
@@ -134,7 +139,8 @@ impl AgeSearch {
                 true => published.map(|time| time.min(self.before_ms)),
                 false => published,
             };
-            // A cancelled job keeps nothing from expiring.
+            // Ignore the delivery time of a delayed message that all subscriptions have
+            // acknowledged (cancelled), so that it does not hold back expiry.
             let due = due.filter(|_| {
                 topic
                     .subs

@@ -1,8 +1,10 @@
-//! The first entry of a publish time: a binary search over the ranks of a topic's entries, of at most 64 steps. The index of
-//! the sorted entries narrows it to one piece first.
+//! Finds the first entry at or after a publish time, by a binary search of at most 64 steps over
+//! the topic's entries. The index of the sorted tables first narrows the search to one indexed
+//! range (piece).
 //!
-//! Publish times need not rise: clocks differ, and a region that returns sends old messages. So the entries before that result are
-//! read in order, from the first one that the broker may have stored at that time.
+//! Publish times need not increase: clocks differ, and a region that reconnects sends old messages.
+//! So the entries before the binary search's result are then read in order, starting from the first
+//! one that the broker may have stored at that time.
 
 use vela_codec::entry::Entry;
 
@@ -15,39 +17,44 @@ use crate::topic::{Topic, TopicContext};
 use vela_log::sorted::{REMOVED, Target};
 use vela_log::{Position, Read, ReadHint};
 
-/// A running search. After a miss it continues where it stopped.
+/// The state of a search by publish time. After a cache miss it continues where it stopped.
 pub(crate) struct TimeSearch {
-    /// Milliseconds since the Unix epoch.
+    /// The publish time to search for, in milliseconds since the Unix epoch.
     time: u64,
-    /// The first entry that ranks are counted from.
+    /// The topic's first entry, from which entry indexes (ranks) are counted.
     first: Option<Position>,
-    /// The wanted rank is between these.
+    /// The bounds of the binary search, as entry indexes.
     low: u64,
     high: u64,
-    /// Entries from the middle on whose time is unreadable. They count as old as the next readable one.
+    /// The number of consecutive entries from the midpoint on that have no readable time. They
+    /// count as old as the next readable entry.
     timeless: u64,
-    /// How many of them a merge has removed.
+    /// The number of those unreadable entries that a storage merge has purged.
     removed: u64,
-    /// The index of the sorted entries was asked.
+    /// Whether the index of the sorted tables has been consulted.
     is_narrowed: bool,
-    /// The rank to try before bisecting.
+    /// An entry index to try before the binary search.
     probe: Option<u64>,
     /// The search in the compacted view, which may begin before the first ledger that is left.
     compacted: Search,
-    /// The search before the result of the bisection: how far it is, and how much it has read.
+    /// The position reached, and the work done, by the sequential scan of the entries before the
+    /// binary search's result.
     scan: Option<(Position, u64)>,
 }
 
-/// Unreadable entries in a row that are passed over. A longer row counts as young.
+/// Maximum number of consecutive entries without a readable time that are skipped. A longer
+/// sequence counts as not older than the target time.
 const TIMELESS_MAX: u64 = 64;
-/// The same for removed entries: as many as a piece may have.
+/// Like `TIMELESS_MAX`, for purged entries: the most that one indexed table range (piece) may
+/// contain.
 const REMOVED_MAX: u64 = 16_384;
 
-/// Entries, and 4 KiB of them, that are read before the result of a bisection. A topic with more has been copied with its old times,
-/// which are taken to rise. There is no such limit on a topic that takes part in replication.
+/// Maximum work, counted in entries and in 4 KiB units of data, for the scan before the binary
+/// search's result. A topic that needs more was filled by a copy with its old publish times, which
+/// are assumed to increase. Replicated topics have no such limit.
 const SCAN_MAX: u64 = 1 << 18;
 
-/// The broker's timestamp takes the place of the publish time where an entry has one.
+/// Returns an entry's publish time, or its broker timestamp if it has one.
 pub(crate) fn publish_time(data: &[u8]) -> Option<u64> {
     Entry::parse(data).ok()?.timestamp()
 }
@@ -69,7 +76,8 @@ impl TimeSearch {
         }
     }
 
-    /// `None` = the index has to be read first.
+    /// Narrows the search using the index of the sorted tables. Returns `None` if the index must be
+    /// read first.
     fn narrow(&mut self, topic: &Topic, commits: &mut CommitLog) -> Option<()> {
         let (id, ledgers) = (topic.state.id, &topic.state.ledgers);
         let piece = commits
@@ -77,7 +85,8 @@ impl TimeSearch {
             .find_piece(ledgers, id, Target::Published(self.time))?;
         self.is_narrowed = true;
         let rank = |at: Position| ledgers.entries_between(Position::EARLIEST, at.before());
-        // An answer may be from before later sorts, so the entry after the piece is read to see that it is young.
+        // The index lookup may predate newer tables, so probe the entry after the range to verify
+        // that it is not older than the target.
         let (low, end) = piece.map_or((0, 0), |piece| (rank(piece.start), rank(piece.end)));
         self.low = low.min(self.high);
         self.probe = ledgers
@@ -87,7 +96,8 @@ impl TimeSearch {
         Some(())
     }
 
-    /// Lowers the result to an earlier entry that is young too. `None` = it waits for a read or the next round.
+    /// Lowers the result to an earlier entry that is also at or after the target time. Returns
+    /// `None` while it waits for a read or has yielded.
     fn scan(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<()> {
         let (ledgers, mut hint) = (&topic.state.ledgers, ReadHint::default());
         let (after, work) = match &mut self.scan {
@@ -136,7 +146,8 @@ impl TimeSearch {
         None
     }
 
-    /// The position before that entry, or the last one if all are older; `None` = it waits for a read or the next round.
+    /// Continues the search. Returns the position before the entry found, or the last position if
+    /// all entries are older; `None` while it waits for a read or has yielded.
     pub(super) fn poll(
         &mut self,
         topic: &mut Topic,
@@ -144,7 +155,8 @@ impl TimeSearch {
     ) -> Option<Position> {
         let commits = &mut *cx.commits;
         if topic.state.ledgers.first() != self.first {
-            // Ledgers were deleted meanwhile: ranks count from another entry now.
+            // Ledgers were deleted meanwhile, which shifts the entry indexes, so restart the binary
+            // search.
             *self = TimeSearch {
                 scan: self.scan,
                 ..TimeSearch::new(topic, self.time)

@@ -1,5 +1,6 @@
-//! The chunks of messages whose last chunk came too late for a sealed segment. No application gets those, so nobody would
-//! acknowledge them, and ordered consumers would never go on to the children.
+//! Acknowledges the chunks of messages whose last chunk arrived after their segment was sealed. No
+//! application receives such a message, so nobody would acknowledge its chunks, and ordered
+//! consumers would never continue to the child segments.
 
 use vela_log::{Position, Read, ReadHint};
 
@@ -19,7 +20,8 @@ pub(super) fn is_sealed(topic: &Topic, cx: &TopicContext<'_>) -> bool {
     topic.terminated && cx.engine.metadata.is_scalable(&topic.name)
 }
 
-/// Begins to search a subscription's backlog for a message, unless the one that was found last is still there.
+/// Starts searching a subscription's backlog on a sealed segment for a complete message, unless the
+/// last one found is still unacknowledged.
 #[cold]
 pub(crate) fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if is_sealed(topic, cx)
@@ -34,7 +36,8 @@ pub(crate) fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscrip
     }
 }
 
-/// Acknowledges the backlog if it has no message. The search has come as far as `after`.
+/// Continues the search from `after`, and acknowledges the backlog if it contains no complete
+/// message.
 pub(super) fn poll(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

@@ -1,5 +1,6 @@
-//! A SEEK into a batch of which the consumer has only seen its matches. Its ack set counts those, so the entry is read
-//! to map it. The client skips the earlier ones without acknowledging them.
+//! Handles a SEEK into a batch of which the consumer has seen only the messages matching its
+//! selector. The SEEK's ack set indexes those messages, so the entry is read to translate it. The
+//! client skips the earlier messages without acknowledging them.
 
 use vela_log::{Position, Read};
 use vela_proto::ServerError;

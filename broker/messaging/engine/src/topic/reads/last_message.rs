@@ -22,7 +22,7 @@ pub(crate) struct Markers {
 
 /// The result of a search for the last message.
 enum LastMessage {
-    /// Its entry, and the size of its batch if it is one.
+    /// The position of the last message's entry, and its batch size if it is a batch.
     At(Position, Option<i32>),
     /// The log has no message.
     None,
@@ -61,7 +61,8 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessage {
             at = entry_before(&topic.state.ledgers, *aborted.start());
             continue;
         }
-        // Before an open transaction that begins a ledger.
+        // The readable position can be entry -1 if an open transaction starts a ledger. Continue in
+        // the previous ledger.
         if at.entry < 0 && at < topic.confirmed && at != Position::EARLIEST {
             at = entry_before(&topic.state.ledgers, at);
             continue;
@@ -81,7 +82,7 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessage {
             .unwrap_or_default();
         let is_cut =
             super::cut_chunks::is_sealed(topic, cx) && super::cut_chunks::is_inner_chunk(&data);
-        // An empty entry is one that `vela repair` has given up.
+        // An empty entry is a damaged one that `vela repair` has discarded.
         if !is_cut && metadata.marker_type.is_none() && !data.is_empty() && data != REMOVED {
             break LastMessage::At(at, metadata.num_messages_in_batch);
         }
@@ -92,7 +93,7 @@ fn find(topic: &mut Topic, cx: &mut TopicContext<'_>) -> LastMessage {
     found
 }
 
-/// The answer to the admin API; `None` while the search waits.
+/// Returns the last message id for the admin API, or `None` while the search waits for a read.
 pub(super) fn for_admin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
     let (position, batch) = match find(topic, cx) {
         LastMessage::At(position, batch) => (position, batch),
@@ -116,7 +117,8 @@ pub(super) fn answer_client(
     request: ConsumerRequest,
     reads_compacted: bool,
 ) -> Progress {
-    // A reader leaves a sealed segment when it has this message, so it must be the last one for good.
+    // A reader leaves a sealed segment once it has read this message, so wait until open
+    // transactions can no longer change the answer.
     let is_reader = topic
         .subs
         .find(request.sub)
@@ -132,7 +134,7 @@ pub(super) fn answer_client(
     };
     let (last, batch) = match found {
         LastMessage::At(position, batch) => (position, batch),
-        // Clients tell by the entry's number that there is no message.
+        // Clients recognize from the entry id that the topic has no message.
         LastMessage::None => (Position::EARLIEST, None),
         LastMessage::Waiting => return Progress::Waiting,
         LastMessage::Corrupt => {

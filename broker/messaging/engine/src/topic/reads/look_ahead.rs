@@ -1,7 +1,8 @@
-//! Counting the delayed entries of a backlog by their times. It needs no consumer, and changes nothing.
+//! Counts the delayed entries of a backlog by delivery time. This needs no consumer and changes no
+//! state.
 //!
-//! The first rows of the schedules are checked against the cursor, and the others only counted. Entries that are in no
-//! schedule are read.
+//! The first rows of the tables' delivery-time indexes (schedules) are checked against the cursor,
+//! and the remaining rows are only counted. Entries that no such index covers are read.
 
 use vela_log::sorted::{DueKey, Lookup};
 use vela_log::{AckState, Position, Read, ReadHint, ShardLog, TopicState};
@@ -12,16 +13,16 @@ use crate::keys::SubscriptionKey;
 use crate::subscription::content::delivery_time;
 use crate::topic::{Topic, TopicContext};
 
-/// Bounds of one request, and entries of its answer.
+/// Maximum number of time boundaries in one request, and of entries listed in its response.
 const LISTED_MAX: usize = 100;
-/// Batches of rows that are checked against the cursor.
+/// Maximum number of batches of index rows that are checked against the cursor.
 const BATCHES_MAX: usize = 32;
-/// How long a request may read, milliseconds. It then answers with what it has counted.
+/// Maximum duration of a request in milliseconds. It then returns a partial count.
 const READ_MS: u64 = 3000;
 
-/// The answer so far.
+/// The partial result of counting delayed entries.
 struct Tally {
-    /// Earlier entries are due already.
+    /// Entries with an earlier delivery time are already due and are not counted.
     from_ms: u64,
     bounds_ms: Vec<u64>,
     listed: usize,
@@ -57,22 +58,24 @@ impl Tally {
 
 #[derive(Copy, Clone)]
 enum Stage {
-    /// The rows from this key on are read, in at most so many batches.
+    /// Reading index rows from this key on, in at most this many more batches.
     Rows(DueKey, usize),
-    /// The rows from this time on are counted. The previous time and its count are known, if there is one.
+    /// Counting index rows from this time on. Also holds the previous time boundary and its count,
+    /// if any.
     Counts(u64, Option<(u64, u64)>),
     Scan,
     Done,
 }
 
-/// A running count.
+/// The state of a request that counts a subscription's delayed entries.
 pub(crate) struct LookAhead {
     subscription: SubscriptionKey,
     tally: Tally,
     stage: Stage,
-    /// The time of the last row that was read, and how many of those rows had it.
+    /// The delivery time of the last index row read, and the number of rows read with that time.
     ties: (u64, u64),
-    /// The entries after this one are still to be scanned. Until the scan begins, it is the end of the schedules.
+    /// The entries after this position must still be scanned. Before the scan starts, this is the
+    /// last indexed position.
     after: Position,
     last: Position,
     deadline_ms: u64,
@@ -120,7 +123,8 @@ impl LookAhead {
         }))
     }
 
-    /// `None` = it waits for a read, or has marked the topic to continue in the next round.
+    /// Continues the count. Returns `None` while it waits for a read, or has yielded and scheduled
+    /// the topic to be polled again.
     pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
         let Some(sub) = topic.subs.find(self.subscription) else {
             return Some(Answer::NoSubscription);
@@ -207,7 +211,7 @@ impl LookAhead {
         Some(Stage::Scan)
     }
 
-    /// The schedules cannot be read, so everything is scanned.
+    /// Restarts the count as a full scan, because the delivery-time indexes cannot be read.
     fn start_over(&mut self) -> Stage {
         let found = &mut self.tally.found;
         found.counts.fill(0);

@@ -1,7 +1,8 @@
-//! Everything of a topic, other than dispatch, that needs entries which may not be in memory.
+//! A topic's operations, other than dispatch, that need entries which may not be in memory.
 //!
-//! A [`PendingRead`] is polled whenever its topic is. It gets as far as it can with the blocks that are in memory. A miss
-//! requests the block from the disk, and the shard has the topic polled again when a block arrives.
+//! A [`PendingRead`] is polled whenever its topic is, and advances as far as the blocks in memory
+//! allow. A cache miss requests the block from disk, and the shard polls the topic again when a
+//! block arrives.
 
 mod backlog;
 mod by_age;
@@ -39,16 +40,17 @@ use crate::message::ClientEvent;
 
 /// Requests of clients that may wait for reads in one topic. More are refused.
 const MAX_CLIENT_READS: usize = 1000;
-/// The same for requests of the admin API.
+/// Maximum number of admin API requests that may wait for reads in one topic.
 const MAX_ADMIN_READS: usize = 256;
-/// Entries that a search reads before other topics have their turn.
+/// Number of entries that a search reads before yielding to other topics.
 const READS_PER_ROUND: usize = 1024;
 const CORRUPT: &str = "the stored entry cannot be read; the broker's own log says which";
 
 pub(super) enum PendingRead {
-    /// GET_LAST_MESSAGE_ID, and whether the compacted view counts. A move may close the consumer meanwhile.
+    /// GET_LAST_MESSAGE_ID, and whether the consumer reads the compacted view. A shard move may
+    /// close the consumer meanwhile.
     LastMessageId(ConsumerRequest, bool),
-    /// SEEK with an ack set that a selector has narrowed.
+    /// A SEEK whose ack set refers to a batch filtered by a selector.
     SeekInExcerpt(ConsumerRequest, Position, Vec<i64>),
     /// A search for the first entry of a publish time.
     FindTime(TimeSearch, AfterSearch),
@@ -67,19 +69,19 @@ pub(super) enum PendingRead {
     CutChunks(SubscriptionKey, Position),
 }
 
-/// What a search by publish time is for.
+/// The operation that continues when a search by publish time completes.
 pub(super) enum AfterSearch {
-    /// SEEK.
+    /// A consumer's SEEK to a publish time.
     Seek(ConsumerRequest),
-    /// A SUBSCRIBE that starts some seconds back.
+    /// A SUBSCRIBE that starts a given number of seconds in the past.
     Rollback(ConsumerRequest),
-    /// The admin API wants the entry's id.
+    /// An admin API request for the message id at a time.
     MessageId(Responder),
-    /// The admin API resets the subscription of this name.
+    /// An admin API request to reset the named subscription to a time.
     Reset(Responder, String),
 }
 
-/// What a request of the admin API reads.
+/// An admin API request that needs to read entries.
 pub(super) enum AdminRead {
     LastMessageId,
     Entry(Position),
@@ -89,19 +91,19 @@ pub(super) enum AdminRead {
     Unreadable(Box<unreadable::Step>),
     /// The statistics, with the publish time of the first entry of each backlog: its position, and the time once read.
     Stats(BTreeMap<String, (Position, Option<u64>)>),
-    /// Expires the old start of one subscription's backlog, or of all.
+    /// Expires the old entries at the start of one subscription's backlog, or of all backlogs.
     Expire(AgeSearch, Option<String>),
     /// Resets a subscription to a message, whose batch size has to be read.
     Reset(String, CursorTarget),
-    /// A truncation, which waits until this entry is confirmed.
+    /// A truncation, which waits until this entry is committed.
     Truncate(Position),
 }
 
-/// Whether a poll has finished.
+/// Whether a pending read has finished.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub(super) enum Progress {
     Done,
-    /// It waits for a block, or has marked the topic to continue in the next round.
+    /// The read waits for a block, or has yielded and scheduled the topic to be polled again.
     Waiting,
 }
 
@@ -127,7 +129,7 @@ impl PendingRead {
         }
     }
 
-    /// Whether a client or the admin API waits for it.
+    /// Returns whether a client or the admin API is waiting for this read.
     pub(super) fn is_request(&self) -> bool {
         match self {
             Self::LastMessageId(..)
@@ -144,7 +146,8 @@ pub(super) fn is_full_for_clients(topic: &Topic) -> bool {
     reads.count() >= MAX_CLIENT_READS
 }
 
-/// Adds a read, which is first polled before the turn ends. Too many requests of the admin API are refused.
+/// Adds a pending read, which is first polled before the current event loop iteration ends. Rejects
+/// an admin API request if too many are pending.
 pub(super) fn push(topic: &mut Topic, cx: &mut TopicContext<'_>, read: PendingRead) {
     let is_admin = |read: &&PendingRead| read.is_request() && !read.is_from_client();
     match read {
@@ -177,14 +180,14 @@ pub(super) fn find_time(
     push(topic, cx, PendingRead::FindTime(search, then));
 }
 
-/// GET_LAST_MESSAGE_ID.
+/// Handles a GET_LAST_MESSAGE_ID command.
 pub(super) fn last_message_id(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
     request: ConsumerRequest,
 ) {
     if !topic.is_persistent() {
-        // Pulsar 5.0.1's answer.
+        // Respond with the same error as Pulsar 5.0.1.
         let text = "Failed to recover Transaction Buffer.";
         request.fail(cx.engine, ServerError::UnknownError, text);
     } else if is_full_for_clients(topic) {
@@ -199,7 +202,7 @@ pub(super) fn last_message_id(
     }
 }
 
-/// Takes every read as far as it gets with what is in memory.
+/// Advances every pending read as far as the blocks in memory allow.
 pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     for read in std::mem::take(&mut topic.reads) {
         if let Some(waiting) = poll_one(topic, cx, read) {
@@ -209,7 +212,7 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Returns the read if it is not done.
+/// Advances one pending read, and returns it if it is not finished.
 fn poll_one(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -238,7 +241,8 @@ fn poll_one(
     (progress == Progress::Waiting).then_some(read)
 }
 
-/// A search has ended: everything up to `to` was published before its time.
+/// Completes a search by publish time. All entries up to `to` were published before the target
+/// time.
 fn found(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position, then: AfterSearch) {
     match then {
         AfterSearch::Seek(request) | AfterSearch::Rollback(request)
@@ -357,8 +361,8 @@ fn poll_admin(
     None
 }
 
-/// Fails the pending reads of a topic whose shard begins to drain. GET_LAST_MESSAGE_ID goes on: the Python client takes its
-/// failure for the end of the topic.
+/// Fails the pending reads of a topic whose shard is about to move. GET_LAST_MESSAGE_ID continues,
+/// because the Python client treats its failure as the end of the topic.
 pub(super) fn begin_drain(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let goes_on = |read: &mut PendingRead| matches!(read, PendingRead::LastMessageId(..));
     let kept: Vec<_> = topic.reads.extract_if(.., goes_on).collect();

@@ -1,7 +1,8 @@
-//! Skipping messages by their ids (PIP-423), which is how a scheduled message is cancelled.
+//! Skips messages by id (PIP-423), which is how a scheduled message is cancelled.
 //!
-//! Each entry is read: a part of a batch needs the size of the batch, and a chunked message needs its other
-//! chunks. What is found is acknowledged at once, so a request that ran out of time gets further when it is repeated.
+//! Each entry is read, because skipping part of a batch needs the batch size, and a chunked message
+//! needs its other chunks. Messages are acknowledged as soon as they are found, so a request that
+//! timed out makes further progress when it is retried.
 
 use std::task::{Poll, ready};
 
@@ -19,16 +20,18 @@ use crate::subscription::content::{Content, Hashed, Messages, content};
 use crate::subscription::skip::acknowledge;
 use crate::topic::{Topic, TopicContext, discards, replicated_subscriptions};
 
-/// Entries that a request reads before other topics have their turn.
+/// Number of entries that a skip request reads before yielding to other topics.
 const READS_PER_ROUND: usize = 64;
-/// Entries that a request waits for at once. More could evict each other before they are used.
+/// Maximum number of storage reads that a skip request waits for at once. With more, the blocks
+/// could evict each other before they are used.
 const MISSES_MAX: usize = 8;
-/// Entries on each side of a chunk among which the others are searched for. Those beyond stay in the backlog.
+/// Number of entries on each side of a chunk that are searched for the message's other chunks.
+/// Chunks further away stay in the backlog.
 const CHUNK_DISTANCE_MAX: u64 = 50_000;
-/// How long a request may read, in milliseconds. It then asks to be repeated.
+/// Maximum duration of a skip request in milliseconds. The caller is then asked to retry.
 const SKIP_MS: u64 = 8000;
 
-/// A request that is under way.
+/// The state of a request to skip messages by id.
 pub(crate) struct Skip {
     subscription: SubscriptionKey,
     left: Vec<Wanted>,
@@ -38,15 +41,19 @@ pub(crate) struct Skip {
 
 struct Wanted {
     id: SkippedId,
-    /// The last chunk of the message once it is read, and how far the others were searched for.
+    /// The message's last chunk once it is read, and the position up to which its other chunks were
+    /// searched for.
     search: Option<(Chunk, Position)>,
-    /// The search from a chunk that was named alone: its message, where it is, and whether it goes backwards still.
+    /// The state of the search around a chunk that was named on its own: the chunk, the current
+    /// position, and whether the search is still going backwards.
     around: Option<(Chunk, Position, bool)>,
 }
 
 impl Skip {
+    /// Validates the ids and creates the request.
+    ///
     /// # Errors
-    /// If an id names no message that the subscription could get. Nothing is skipped then.
+    /// An id names no message that the subscription could receive. Nothing is skipped in that case.
     pub(crate) fn new(
         topic: &Topic,
         cx: &TopicContext<'_>,
@@ -85,7 +92,8 @@ impl Skip {
         }))
     }
 
-    /// The answer, which has to wait for the commit. `None` while a block or the next round is awaited.
+    /// Continues the request. Returns the response, which must be sent only after the commit, or
+    /// `None` while waiting for a block or after yielding.
     pub(crate) fn poll(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> Option<Answer> {
         let Some(sub) = topic.subs.find(self.subscription) else {
             return Some(Answer::NoSubscription);
@@ -181,7 +189,8 @@ impl Round<'_> {
                 .and_then(|it| it.chunk)
                 .map(|it| (it, position, !it.is_first()));
         }
-        // A repetition would begin the search anew. Without the named chunk no consumer gets the message.
+        // Past the deadline, skip the search for the other chunks, since a retry would restart it.
+        // Without the named chunk, no consumer can receive the message anyway.
         if let Some(around) = wanted.around.as_mut().filter(|_| !self.is_late) {
             ready!(self.find_around(position, around));
         }
@@ -238,7 +247,8 @@ impl Round<'_> {
                     .flatten()
                     .and_then(|it| it.chunk)
                     .filter(|it| it.has_message_of(*chunk));
-                // A producer that is opened again repeats its uuids, so a chunk beyond an abandoned message can look like one of it.
+                // A reopened producer repeats its uuids, so a chunk of another message next to an
+                // abandoned message can appear to belong to it.
                 let is_own = |it: &Chunk| {
                     if *goes_back {
                         !it.is_last()
@@ -294,7 +304,7 @@ impl Round<'_> {
     }
 }
 
-/// The ack set that leaves all messages of a batch but one.
+/// Returns the ack set that acknowledges only message `index` of a batch of `count` messages.
 fn all_but(index: u32, count: u32) -> Result<Vec<i64>, String> {
     let most = 64 * MAX_WORDS as u32;
     if index >= count {

@@ -1,6 +1,6 @@
-//! Finding the entries of a topic that are damaged or missing, and [giving them up](given_up).
+//! Finds a topic's damaged or missing entries, and [marks them as lost](given_up).
 //!
-//! No cursor moves here. Each subscription and reader passes over such an entry when it gets there.
+//! No cursor is moved here. Each subscription and reader skips such an entry when it reaches it.
 
 use vela_log::given_up::{self, GIVEN_UP_MAX};
 use vela_log::state::REPAIRED;
@@ -10,14 +10,14 @@ use super::{AdminRead, PendingRead, Progress, READS_PER_ROUND};
 use crate::admin::{Answer, Responder, Unreadable, UnreadableSearch};
 use crate::topic::{Topic, TopicContext, compaction};
 
-/// A step ends after this time, milliseconds.
+/// Maximum duration of one step of the search, in milliseconds.
 const STEP_MS: u64 = 2000;
-/// It also ends with so many runs.
+/// Maximum number of ranges of unreadable entries that one step finds.
 const STEP_RUNS: usize = 1024;
 
-/// A running step.
+/// One bounded step of a search for unreadable entries.
 pub(crate) struct Step {
-    /// What is left to do.
+    /// The range that remains to be searched, and the search's options.
     search: UnreadableSearch,
     deadline_ms: u64,
     hint: ReadHint,
@@ -33,7 +33,7 @@ pub(crate) fn begin(
     if !search.in_view {
         search.through = search.through.min(topic.confirmed);
     }
-    // Only what is read from now on counts.
+    // Forget earlier read errors, so that only damage found from now on is reported.
     cx.commits.log.forget_damage();
     let step = Box::new(Step {
         search,
@@ -104,13 +104,14 @@ impl Step {
         if self.search.gives_up && !self.found.runs.is_empty() {
             self.give_up(topic, cx);
         }
-        // The last message id of a view must not be that of a lost entry, so the view is written anew.
+        // Rebuild the compacted view, because its last message id must not refer to a lost entry.
         if self.search.gives_up
             && self.search.in_view
             && self.found.next.is_none()
             && topic.view().is_some_and(|it| it.is_repaired(cx.commits))
         {
-            // It is refused if one is running, which does the same.
+            // Ignore the result: the start fails if a compaction is already running, which has the
+            // same effect.
             compaction::start(topic, cx);
         }
         let answer = Answer::Unreadable(Box::new(std::mem::take(&mut self.found)));

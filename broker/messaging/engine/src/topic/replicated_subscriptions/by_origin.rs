@@ -1,4 +1,5 @@
-//! When the acknowledgments between Velas are sent and applied, and what waits for them.
+//! Schedules the sending and applying of acknowledgments between Vela clusters, which identify
+//! entries by their origin, and holds back dispatch until they are applied.
 
 use std::task::{Poll, ready};
 
@@ -11,12 +12,15 @@ use super::{export, follow, import, with};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
-/// The id of a request for all replicated subscriptions. Other brokers take it for that of a snapshot.
+/// The request id that asks for the state of all replicated subscriptions. Other brokers treat it
+/// as an ordinary snapshot request.
 pub(super) const ASKS_FOR_ALL: &str = "vela-subscriptions";
-/// Subscriptions that a topic announces at a time. The others wait for the next period.
+/// Maximum number of subscriptions that a topic announces to other clusters at a time. The rest
+/// wait for the next timer period.
 const SHARED_MAX: usize = 512;
 
-/// Takes up what was unsent when the topic left memory.
+/// Schedules a resend of the acknowledgments that had not been replicated when the topic was
+/// unloaded.
 pub(super) fn recover(this: &mut Controller, topic: &Topic) {
     if let Some(after) = position_property(&topic.state, UNSETTLED_PROPERTY) {
         let members = this.members.iter().filter(|it| it.1.replicated);
@@ -24,7 +28,8 @@ pub(super) fn recover(this: &mut Controller, topic: &Topic) {
     }
 }
 
-/// Announces the subscriptions that other clusters may not know, and makes all acknowledgments due. False if work is left.
+/// Ends a timer period: announces the subscriptions that other clusters may not know, and marks all
+/// collected acknowledgments as due for sending. Returns `false` if work remains.
 pub(super) fn end_period(
     this: &mut Controller,
     topic: &mut Topic,
@@ -68,7 +73,8 @@ pub(super) fn end_period(
         && !(is_on && this.cursors(topic).any(|it| it.1.lacks_acks))
 }
 
-/// Stores from where on entries are still needed, and returns that.
+/// Stores and returns the position after which entries must be retained for acknowledgments that
+/// are not yet sent or applied.
 fn release(
     this: &mut Controller,
     topic: &mut Topic,
@@ -121,7 +127,8 @@ pub(super) fn poll(
     Poll::Ready(())
 }
 
-/// A subscription's first consumer gets nothing until the acknowledgments that have arrived are applied, as far as they are readable.
+/// Holds back dispatch to a subscription's first consumer until the readable acknowledgments
+/// received from other clusters are applied.
 pub(super) fn hold_dispatch(
     this: &mut Controller,
     topic: &mut Topic,
@@ -139,7 +146,7 @@ pub(super) fn hold_dispatch(
     }
 }
 
-/// Has all replicated subscriptions announced again, with what they have acknowledged.
+/// Announces all replicated subscriptions to the other clusters again, with their acknowledgments.
 pub(super) fn forget_told(this: &mut Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) {
     for key in Vec::from_iter(this.cursors(topic).map(|it| it.0)) {
         this.change(topic, cx, key, |member| {
@@ -151,14 +158,15 @@ pub(super) fn forget_told(this: &mut Controller, topic: &mut Topic, cx: &mut Top
     this.wake(topic, cx);
 }
 
-/// A target is new, or has lost what it was told.
+/// Announces the replicated subscriptions again, because a target cluster is new or has lost its
+/// state.
 pub(crate) fn tell_again(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if topic.replicated_subscriptions.is_some() {
         with(topic, cx, forget_told);
     }
 }
 
-/// Whether acknowledgments have yet to get into the backlogs of the replicators.
+/// Returns whether any acknowledgments still have to be written to the replicators' backlogs.
 pub(crate) fn has_unsent(topic: &Topic) -> bool {
     topic
         .replicated_subscriptions

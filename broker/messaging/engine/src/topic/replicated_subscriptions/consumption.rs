@@ -1,4 +1,5 @@
-//! Notices what consumers acknowledge and operators skip. Nothing else that moves a cursor is sent to other clusters.
+//! Records the entries that consumers acknowledge and operators skip. No other cursor movement is
+//! replicated to other clusters.
 
 use vela_log::{Position, PositionSet};
 
@@ -6,16 +7,19 @@ use super::{export, with};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
 
-/// A cursor before such a change.
+/// The state of a cursor before an acknowledgment or skip, used to find which entries that change
+/// consumed.
 #[must_use]
 pub(crate) struct Consumption {
     key: SubscriptionKey,
-    /// The mark-delete position and the entries beyond it, if the change may be cumulative.
+    /// The mark-delete position and the individually acknowledged entries after it, if the change
+    /// may be cumulative.
     before: Option<(Position, PositionSet)>,
 }
 
 impl Consumption {
-    /// `None` unless the subscription's acknowledgments are sent.
+    /// Captures a cursor's state before a change. Returns `None` if the subscription's
+    /// acknowledgments are not replicated.
     #[inline(never)]
     pub(crate) fn begin(
         topic: &mut Topic,
@@ -30,14 +34,16 @@ impl Consumption {
         super::unconsumed::begin(topic, cx);
         let acks = topic.subs[key].acks(&topic.state);
         let passed = acks.mark_delete();
-        // Acknowledgments in a compacted view pass the entries that it has replaced.
+        // An acknowledgment in a compacted view also covers the entries that compaction has
+        // removed, so treat it as cumulative.
         let before = (is_cumulative || topic.subs[key].reads_compacted())
             .then(|| (passed, acks.acked().clone()));
         with(topic, cx, |this, topic, cx| this.hold(topic, cx, passed));
         Some(Consumption { key, before })
     }
 
-    /// The change is made. It has named these entries, or parts of them.
+    /// Queues the consumed entries for replication after the change. `named` lists the entries that
+    /// the change acknowledged wholly or in part.
     pub(crate) fn end(
         self,
         topic: &mut Topic,

@@ -21,61 +21,73 @@ use crate::subscription::roles;
 use crate::timers::TopicTimer;
 use crate::topic::{Topic, TopicContext, replication};
 
-/// What is stored for the topic as a whole.
+/// The persisted topic-level state of replicated subscriptions.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Stored {
     /// The last entry that is not known to be a marker.
     pub(super) message: Option<Position>,
-    /// The last one that is.
+    /// The last entry that is known to be a marker.
     marker: Option<Position>,
-    /// The last message when the last round began.
+    /// The topic's last message when the latest snapshot round began.
     pub(super) covered: Option<Position>,
-    /// Another cluster has had new messages since.
+    /// Whether another cluster has had new messages since the latest snapshot round, so that
+    /// another request is needed.
     pub(super) owes_echo: bool,
     pub(super) request: RequestId,
     pub(super) request_at: Option<Position>,
-    /// The last message that a subscription had passed at that request.
+    /// The last message that a replicated subscription had acknowledged when the latest snapshot
+    /// request was sent.
     pub(super) consumed: Option<Position>,
     pub(super) round: Option<Round>,
-    /// The last request of each other cluster that is a Vela.
+    /// The latest snapshot request received from each other Vela cluster.
     pub(super) heard: Vec<(String, RequestId)>,
-    /// Another cluster has lost entries, which may be any up to here.
+    /// Set if another cluster has lost entries, which may be any up to this position.
     pub(super) lost_through: Option<Position>,
-    /// The last entry that an operator had a replicator skip.
+    /// The last entry that an operator made a replicator skip.
     pub(super) unsent_through: Option<Position>,
-    /// The markers with acknowledgments that are not applied lie after the first position, up to the second.
+    /// The range (exclusive start, inclusive end) that contains the received acknowledgment markers
+    /// that are not applied yet.
     pub(super) inbox: Option<(Position, Position)>,
-    /// A cluster whose markers were dropped because the list did not name it.
+    /// A cluster whose markers were dropped because it was not among the topic's replication
+    /// clusters.
     pub(super) ignored: Option<String>,
-    /// Any new subscription may have had a predecessor.
+    /// Whether tombstones were evicted, so that any new subscription may have had a deleted
+    /// predecessor of the same name.
     pub(super) lacks_tombstones: bool,
 }
 
-/// A subscription that is replicated, or that updates may move.
+/// The persisted state of a subscription that is replicated, or that updates from other clusters
+/// may move.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Member {
     pub(super) cursor: CursorId,
     pub(super) replicated: bool,
-    /// Its consumers are in this cluster, or were last. Otherwise it sends no positions: the TTL or the quota of a standby
-    /// must not acknowledge messages elsewhere.
+    /// Whether the subscription's consumers are, or last were, in this cluster. Otherwise no
+    /// positions are sent, because a standby's TTL or quota must not acknowledge messages in other
+    /// clusters.
     pub(super) leads: bool,
-    /// The time of the snapshot in its last update; 0 if the other clusters only know that it exists.
+    /// The time of the snapshot in the subscription's last update, or 0 if the other clusters only
+    /// know that it exists.
     pub(super) sent: Option<u64>,
     /// The last update from another cluster.
     pub(super) goal: Option<Goal>,
-    /// The end of the topic at its last seek, or when it replaced a deleted subscription.
+    /// The end of the topic when the subscription last did a seek, or when it replaced a deleted
+    /// subscription.
     pub(super) reset_at: Option<Position>,
-    /// It was announced to other Velas.
+    /// Whether the subscription was announced to other Vela clusters.
     pub(super) is_shared: bool,
-    /// They have yet to hear where its backlog begins.
+    /// Whether the other clusters still have to be told where the subscription's backlog begins.
     pub(super) owes_start: bool,
-    /// Acknowledgments were dropped for lack of memory. It asks for all of them when there is some.
+    /// Whether received acknowledgments were dropped for lack of memory. All acknowledgments are
+    /// requested again once memory is available.
     pub(super) lacks_acks: bool,
-    /// The cluster whose announcement has created it, until that has said where its backlog begins.
+    /// The cluster whose announcement created this subscription, until that cluster has sent the
+    /// start of the backlog.
     pub(super) copied_from: Option<String>,
-    /// The highest [generation](super::generations) that it has heard of, and the lowest that is not of a predecessor.
+    /// The highest [generation](super::generations) seen for the subscription, and
+    /// (`first_generation`) the lowest that does not belong to a deleted predecessor.
     pub(super) generation: u64,
     pub(super) first_generation: u64,
 }
@@ -85,22 +97,25 @@ pub(crate) struct Controller {
     pub(super) stored: Stored,
     pub(super) members: BTreeMap<SubscriptionKey, Member>,
     pub(super) snapshots: Snapshots,
-    /// Members that take turns to reach their goals.
+    /// The subscriptions with an update from another cluster still to apply, served round robin.
     pub(super) following: VecDeque<SubscriptionKey>,
-    /// Since when the round waits for answers, in monotonic milliseconds, until it times out.
+    /// The time since which the snapshot round has been waiting for responses, in monotonic
+    /// milliseconds. Cleared on timeout.
     pub(super) waiting: Option<(u64, JobGuard)>,
     /// The other clusters may not know all replicated subscriptions.
     pub(super) has_unannounced: bool,
-    /// When they are told at the latest, in monotonic milliseconds.
+    /// The deadline for announcing the subscriptions to the other clusters, in monotonic
+    /// milliseconds.
     pub(super) announce_at: Option<u64>,
     pub(super) has_timer: bool,
     pub(super) origins: Origins,
     pub(super) outbox: Outbox,
     pub(super) interrupted: interrupted::Messages,
     pub(super) applying: Option<Applying>,
-    /// Sending or applying cannot go on before the next period.
+    /// Whether sending or applying acknowledgments is blocked until the next timer period.
     pub(super) is_stalled: bool,
-    /// Members that dispatch nothing until the markers up to a position are applied.
+    /// The subscriptions whose dispatch is held back until the markers up to the given position are
+    /// applied.
     pub(super) awaiting: BTreeMap<SubscriptionKey, Position>,
     /// Where another cluster's marker is about to be stored.
     pub(super) arriving: Option<Position>,
@@ -113,8 +128,8 @@ pub(super) fn sends_markers(topic: &Topic) -> bool {
         && !topic.deleting
 }
 
-/// The position that the next marker gets; `None` if none can be written now. One that `releases` entries may take
-/// the last room of the disk, like any acknowledgment.
+/// Returns the position that the next marker will get, or `None` if none can be written now. A
+/// marker that `releases` entries may use the last free disk space, like any acknowledgment.
 pub(super) fn next_marker(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -166,21 +181,23 @@ impl Controller {
             .put(topic, cx.commits, store::TOPIC, &self.stored);
     }
 
-    /// Keeps the entries after a position until acknowledgments have been sent or applied.
+    /// Retains the entries after a position until their acknowledgments have been sent or applied.
     pub(super) fn hold(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>, after: Position) {
         if position_property(&topic.state, UNSETTLED_PROPERTY).is_none_or(|it| after < it) {
             self.store.set_unsettled(topic, cx.commits, Some(after));
         }
     }
 
-    /// A replicator's entry was stored at this position.
+    /// Records that an entry from a remote replicator was stored at `at`, in case it is the
+    /// expected marker.
     pub(super) fn arrived(&mut self, at: Option<Position>) {
         if self.arriving.take() == at && at.is_some() {
             self.stored.marker = at;
         }
     }
 
-    /// Changes and stores a durable subscription, which becomes a member.
+    /// Changes and stores a durable subscription's replication state, creating the state if
+    /// necessary.
     pub(super) fn change(
         &mut self,
         topic: &mut Topic,
@@ -197,7 +214,8 @@ impl Controller {
         }
     }
 
-    /// Forgets members whose subscriptions were deleted. Until then their keys find nothing.
+    /// Drops the replication state of deleted subscriptions. Until this runs, their handles resolve
+    /// to nothing.
     pub(super) fn forget_deleted(&mut self, topic: &mut Topic, cx: &mut TopicContext<'_>) {
         self.members.retain(|key, member| {
             let exists = topic.subs.find(*key).is_some();
@@ -221,7 +239,7 @@ impl Controller {
         }
     }
 
-    /// The replicated subscriptions, and up to where each has acknowledged everything.
+    /// Returns the replicated subscriptions, each with its state and mark-delete position.
     pub(super) fn cursors<'a>(
         &'a self,
         topic: &'a Topic,
@@ -259,8 +277,9 @@ impl Controller {
         self.stored.message = self.last_message(topic);
     }
 
-    /// Appends a marker at the position from [`next_marker`]. The state is logged first: a crash may lose a marker that
-    /// the state names, but keeps none that it does not know.
+    /// Appends a marker at the position from [`next_marker`]. The state is logged first, so a crash
+    /// may lose a marker that the state refers to, but never keeps a marker that the state does not
+    /// know.
     pub(super) fn write(
         &mut self,
         topic: &mut Topic,
@@ -278,8 +297,9 @@ impl Controller {
         }
     }
 
-    /// Moves subscriptions that have acknowledged all messages past the markers at the end of the topic. True if one
-    /// with consumers has not come so far.
+    /// Advances subscriptions that have acknowledged all messages past the markers at the end of
+    /// the topic. Returns `true` if a subscription with consumers still has unacknowledged
+    /// messages.
     pub(super) fn pass_markers(&self, topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
         let Some(marker) = self.stored.marker else {
             return false;
@@ -296,7 +316,8 @@ impl Controller {
             let is_behind = cursor < message
                 && (log.view.is_some() || ledgers.entries_between(cursor, message) > 0);
             is_consumed |= is_behind && !sub.consumers.is_empty();
-            // An update moves the cursor, and leaves the view unacknowledged.
+            // An update from another cluster moves the cursor, but leaves the compacted view
+            // unacknowledged.
             let in_log = sub.mark_delete(log.state);
             if (!is_behind || in_log >= message) && ledgers.entries_between(in_log, to) > 0 {
                 moved |= sub.expire(cx.engine, &mut log, to, cx.now).is_some();

@@ -10,7 +10,8 @@ use super::store;
 use crate::subscription::roles;
 use crate::topic::{Topic, TopicContext, replication};
 
-/// Begins a round if there are new messages, or continues the open one. True if the timer is needed again.
+/// Starts a snapshot round if there are new messages, or continues the current round. Returns
+/// `true` if the timer is needed again.
 pub(super) fn on_timer(
     this: &mut Controller,
     topic: &mut Topic,
@@ -39,7 +40,8 @@ pub(super) fn on_timer(
     if this.waiting.take_if(|it| is_over(it.0)).is_some() {
         cx.engine.counters.snapshots_timed_out += 1;
     }
-    // Requests pile up neither in a quiet topic nor behind a cluster that is away.
+    // Repeat a request only after new activity and once the last one was delivered, so that
+    // requests pile up neither in a quiet topic nor behind an unavailable cluster.
     let repeats = this.waiting.is_none()
         && (this.stored.message > this.stored.request_at
             || consumed(this, topic) > this.stored.consumed)
@@ -47,7 +49,7 @@ pub(super) fn on_timer(
     advance(this, topic, cx, repeats) || this.waiting.is_some()
 }
 
-/// The last message that a replicated subscription has passed.
+/// Returns the last message that any replicated subscription has acknowledged cumulatively.
 fn consumed(this: &Controller, topic: &Topic) -> Option<Position> {
     this.cursors(topic)
         .map(|it| it.2)
@@ -55,10 +57,10 @@ fn consumed(this: &Controller, topic: &Topic) -> Option<Position> {
         .min(this.stored.message)
 }
 
-/// Whether all replicators have passed the last request.
+/// Returns whether all replicators have sent the latest snapshot request.
 fn is_delivered(this: &Controller, topic: &Topic) -> bool {
     let mut replicators = topic.subs.values(roles::replicators);
-    // A crash may have lost it.
+    // A crash may have lost the request marker.
     let at = this
         .stored
         .request_at
@@ -66,7 +68,7 @@ fn is_delivered(this: &Controller, topic: &Topic) -> bool {
     replicators.all(|sub| Some(sub.mark_delete(&topic.state)) >= at)
 }
 
-/// Takes the next step of the open round. False if there was none to take.
+/// Takes the next step of the current snapshot round. Returns `false` if there was nothing to do.
 fn advance(
     this: &mut Controller,
     topic: &mut Topic,
@@ -119,7 +121,8 @@ fn complete(
     let mut cursors: Vec<_> = this.cursors(topic).map(|it| it.2).collect();
     cursors.sort_unstable();
     let has_memory = this.store.may_grow(&cx.engine.account);
-    // Two for each new one, so that the number follows a bound that has fallen.
+    // Remove up to two snapshots for each new one, so that their number converges to a lowered
+    // limit.
     for _ in 0..2 {
         if let Some(local) = this
             .snapshots
@@ -151,7 +154,8 @@ pub(super) fn on_response(
     }
 }
 
-/// Answers with the position of the answer itself, by which an update can later be checked.
+/// Responds to a snapshot request with the position of the response marker itself, which later lets
+/// this cluster verify an update.
 pub(super) fn on_request(
     this: &mut Controller,
     topic: &mut Topic,
@@ -178,7 +182,8 @@ pub(super) fn on_request(
     }
 }
 
-/// Notices that the source has lost entries. Its consumers never get those, so its updates must not acknowledge them.
+/// Records a snapshot request, and detects whether its source cluster has lost entries. That
+/// cluster's consumers never receive those entries, so its updates must not acknowledge them.
 fn note_request(this: &mut Controller, topic: &Topic, source: &str, id: RequestId) {
     let heard = &mut this.stored.heard;
     heard.retain(|it| replication::targets(topic).any(|target| target == it.0));

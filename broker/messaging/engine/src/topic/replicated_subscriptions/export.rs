@@ -1,7 +1,8 @@
-//! Sending acknowledgments to other Velas, as markers in the log.
+//! Sends acknowledgments to other Vela clusters, as markers in the topic's log.
 //!
-//! Until its marker is written, an acknowledgment is known only in memory. So the topic stores where such ones begin, and after a
-//! crash repeats what its cursors have from there on.
+//! Until its marker is written, an acknowledgment to replicate is known only in memory. So the
+//! topic stores the position at which unsent acknowledgments begin, and after a crash resends
+//! everything that its cursors have acknowledged from there on.
 
 use std::collections::BTreeMap;
 use std::task::{Poll, ready};
@@ -19,17 +20,18 @@ use crate::keys::SubscriptionKey;
 use crate::topic::replication::target;
 use crate::topic::{Topic, TopicContext};
 
-/// Entries that are translated at once. Their ranges exceed a marker's limit by no more.
+/// Number of entries translated to their origin positions per step. A marker exceeds its limit on
+/// ranges by at most this number.
 const STEP_RANGES: usize = 64;
 
-/// What one subscription has yet to send.
+/// The acknowledgments of one subscription that still have to be sent to other clusters.
 #[derive(Default)]
 struct Unsent {
-    /// Acknowledged in this period.
+    /// The entries acknowledged in the current timer period.
     fresh: PositionSet,
-    /// Acknowledged before, and due.
+    /// The entries acknowledged in earlier periods, which are due for sending.
     due: PositionSet,
-    /// All that the cursor has after this position is due too.
+    /// If set, all of the cursor's acknowledgments after this position must be resent too.
     repeat_after: Option<Position>,
     start: Option<StartSearch>,
     /// The marker that is being filled, and the position before its entries.
@@ -41,7 +43,7 @@ impl Unsent {
         [&self.fresh, &self.due].into_iter()
     }
 
-    /// No entry up to here is concerned.
+    /// Returns a position up to which this subscription has no unsent acknowledgments.
     fn after(&self) -> Option<Position> {
         let sets = self.sets().filter_map(|it| Some(it.first()?.before()));
         sets.chain(self.repeat_after)
@@ -56,7 +58,7 @@ impl Unsent {
 
 pub(super) struct Outbox {
     unsent: BTreeMap<SubscriptionKey, Unsent>,
-    /// The subscription whose turn it is, or the next one.
+    /// The subscription whose acknowledgments are sent next, in round-robin order.
     turn: Option<SubscriptionKey>,
     charge: Charge,
 }
@@ -71,12 +73,12 @@ impl Outbox {
         }
     }
 
-    /// No entry up to here has an unsent acknowledgment.
+    /// Returns a position up to which no entry has an unsent acknowledgment.
     pub(super) fn after(&self) -> Option<Position> {
         self.unsent.values().filter_map(Unsent::after).min()
     }
 
-    /// No entry up to here has to be read for that.
+    /// Returns a position up to which no entry must be read to send the unsent acknowledgments.
     pub(super) fn reads_after(&self, origins: &Origins) -> Option<Position> {
         let unknown = |set: &PositionSet| {
             let mut at = set.first()?;
@@ -107,7 +109,8 @@ impl Outbox {
         *repeat = Some(repeat.map_or(after, |it| it.min(after)));
     }
 
-    /// A period ends. Drops what subscriptions have that are not `wanted`.
+    /// Marks the acknowledgments of the ending timer period as due, and drops those of
+    /// subscriptions that are not `wanted`.
     pub(super) fn make_due(&mut self, wanted: impl Fn(SubscriptionKey) -> bool) {
         self.unsent
             .retain(|key, it| wanted(*key) && it.after().is_some());
@@ -131,7 +134,8 @@ impl Outbox {
     }
 }
 
-/// Whether acknowledgments are sent by their origins. Until a target has said what it is, it may be a Vela.
+/// Returns whether acknowledgments are replicated by the entries' origin positions. A target of
+/// unknown type is assumed to be a Vela cluster that supports this.
 pub(super) fn is_on(topic: &Topic, cx: &TopicContext<'_>) -> bool {
     target::is_allowed(cx.engine)
         && sends_markers(topic)
@@ -154,7 +158,8 @@ fn acked_range(
     }
 }
 
-/// Appends a marker about a subscription. `None` if the log takes none now.
+/// Appends an acknowledgment marker for a subscription. Returns `None` if the log cannot accept one
+/// now.
 pub(super) fn write(
     this: &mut Controller,
     topic: &mut Topic,
@@ -176,7 +181,8 @@ pub(super) fn write(
     Some(())
 }
 
-/// Tells the other clusters all about a subscription, and with `asks` wants the same of them.
+/// Sends a subscription's full state to the other clusters. With `asks`, also requests their state
+/// for it.
 pub(super) fn share(
     this: &mut Controller,
     topic: &mut Topic,
@@ -201,7 +207,8 @@ pub(super) fn share(
     Some(())
 }
 
-/// Writes the markers that are due. If the log takes none, the next period tries again.
+/// Writes the acknowledgment markers that are due. If the log cannot accept them, the next timer
+/// period retries.
 pub(super) fn poll(
     this: &mut Controller,
     topic: &mut Topic,
@@ -339,7 +346,7 @@ impl Sender<'_, '_> {
         Poll::Ready(())
     }
 
-    /// Tells what lies before the backlog.
+    /// Sends the marker that tells other clusters where the subscription's backlog begins.
     fn send_start(&mut self) -> Poll<Option<()>> {
         let search = self
             .unsent

@@ -1,7 +1,8 @@
-//! Applying the updates of other clusters.
+//! Applies replicated subscription updates from other clusters.
 //!
-//! An update covers only messages that its sender has had. So the entries up to its position are read, as a consumer
-//! would read them, and the others stay unacknowledged.
+//! An update covers only the messages that the sending cluster has received. So the entries up to
+//! its position are read, as a consumer would read them, and those that the sender never had stay
+//! unacknowledged.
 
 use std::task::Poll;
 
@@ -23,19 +24,21 @@ use crate::topic::footprint::Size;
 use crate::topic::reads::{self, PendingRead, Progress};
 use crate::topic::{Topic, TopicContext, discards, replication};
 
-/// An update, and how far it is applied.
+/// A subscription update from another cluster, and the progress of applying it.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Goal {
     source: String,
-    /// The other clusters that have answered the source, and so replicate to it.
+    /// The other clusters that have responded to the source's snapshot request, and so replicate to
+    /// the source.
     others: Vec<String>,
     asked_ms: Option<u64>,
     to: Position,
     /// The last entry that was read.
     read: Position,
-    /// `to` was found to be genuine.
+    /// Whether `to` was verified to be the position of this cluster's snapshot response.
     is_checked: bool,
-    /// The source acknowledges entries by their origins, so this is only for those without one.
+    /// Whether the source also replicates acknowledgments by origin, so that this update applies
+    /// only to entries without an origin.
     #[serde(default)]
     is_by_origin: bool,
 }
@@ -128,7 +131,8 @@ fn find_or_create(
     topic.check_subscription_limit()?;
     let admitted = Size::subscription(name, &[]).admit(&cx.engine.account, &topic.name);
     admitted.map_err(|cause| cause.to_string())?;
-    // Before the cursor, which after a crash would not follow without it.
+    // Store the replication state before creating the cursor. After a crash, a cursor without that
+    // state would ignore updates.
     let member = Member {
         cursor: topic.state.next_cursor,
         replicated: true,
@@ -165,7 +169,7 @@ pub(super) fn poll(
 ) -> Progress {
     let mut reads = 0;
     while let Some(key) = this.following.pop_front() {
-        // The subscription may be deleted, and a seek ends its goal.
+        // The subscription may have been deleted, and a seek cancels its pending update.
         let is_steady = topic.subs.find(key).is_some_and(|sub| !sub.resetting);
         let goal = this.members.get_mut(&key).and_then(|it| it.goal.as_mut());
         let Some(goal) = goal.filter(|it| is_steady && it.read < it.to) else {
@@ -195,7 +199,8 @@ pub(super) fn poll(
                     // The next update tries again.
                     (goal.read, goal.to) = (from, from);
                 } else if progress == Progress::Waiting {
-                    // One that has read nothing keeps its turn, or its block could be evicted before the next.
+                    // A subscription that has read nothing stays at the front of the queue, or its
+                    // block could be evicted before its next turn.
                     let place = if goal.read == from {
                         0
                     } else {
@@ -212,8 +217,8 @@ pub(super) fn poll(
 }
 
 impl Goal {
-    /// Whether the entry at the position is the answer that named it. After a restore, or in a topic that was made anew,
-    /// the position may be that of another entry.
+    /// Returns whether the entry at the update's position is the snapshot response that reported
+    /// that position. After a restore, or in a recreated topic, another entry may be there.
     fn check(&mut self, topic: &Topic, commits: &mut CommitLog) -> Poll<bool> {
         if !self.is_checked {
             let marker = match topic.read(commits, self.to) {
@@ -231,7 +236,8 @@ impl Goal {
         Poll::Ready(self.is_checked)
     }
 
-    /// Reads on, within the turn's share for consumers that catch up. Returns the entries to acknowledge.
+    /// Continues reading, within the event loop iteration's budget for catch-up reads. Returns the
+    /// entries to acknowledge.
     fn scan(
         &mut self,
         topic: &Topic,
@@ -264,8 +270,9 @@ impl Goal {
         (found, Progress::Done)
     }
 
-    /// Whether the source has had an entry, or no consumer would get it. `is_replicated`: it was stored after replication
-    /// to the source began.
+    /// Returns whether the update covers an entry: the source cluster has received it, or no
+    /// consumer would. `is_replicated` says that the entry was stored after replication to the
+    /// source began.
     fn covers(&self, data: &[u8], is_replicated: bool) -> bool {
         let parsed = Entry::parse(data)
             .ok()
@@ -288,7 +295,8 @@ impl Goal {
     }
 }
 
-/// [Acknowledges](acknowledge) what another cluster has consumed.
+/// [Acknowledges](acknowledge) entries that were consumed in another cluster, and counts them as
+/// discarded here.
 pub(super) fn discard(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -300,7 +308,8 @@ pub(super) fn discard(
     })
 }
 
-/// Acknowledges entries that are in order. Consumers stay connected. False if there is no memory for the holes.
+/// Acknowledges the sorted entries in `found` without disconnecting consumers. Returns `false` if
+/// there is no memory for the resulting acknowledgment holes.
 pub(super) fn acknowledge(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

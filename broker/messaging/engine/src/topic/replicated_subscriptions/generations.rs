@@ -1,7 +1,8 @@
-//! Tells a subscription from an earlier one of the same name.
+//! Distinguishes a replicated subscription from a deleted one of the same name.
 //!
-//! A subscription gets a *generation* when it becomes replicated: the time, or more than that of its predecessor. Each update names
-//! it, and the receiver keeps the highest. A deletion leaves a *tombstone* with it.
+//! A subscription gets a *generation* when it becomes replicated: the current time, or a higher
+//! number if needed to exceed its predecessor's. Each update carries the generation, and the
+//! receiver keeps the highest. Deleting the subscription leaves a *tombstone* with its generation.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,12 +13,14 @@ use super::store::{self, TOMBSTONES};
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext};
 
-/// Tombstones of a topic. Then the oldest is forgotten: a late update may create its subscription again.
+/// Maximum number of subscription tombstones per topic. Beyond this the oldest is evicted, and a
+/// late update may recreate its subscription.
 const TOMBSTONES_MAX: usize = 64;
-/// A subscription that is still consumed elsewhere so long after its deletion is created again, milliseconds.
+/// A deleted subscription is recreated if another cluster still consumes it this many milliseconds
+/// after the deletion.
 const IN_USE_MS: u64 = 60_000;
 
-/// The names of the fields are stored.
+/// Records a deleted replicated subscription. The field names are part of the stored format.
 #[derive(Serialize, Deserialize)]
 struct Tombstone {
     name: String,
@@ -29,7 +32,7 @@ fn property(name: &str) -> String {
     format!("{TOMBSTONES}{name}")
 }
 
-/// A subscription is about to be deleted.
+/// Writes the tombstone for a subscription that is about to be deleted.
 pub(super) fn bury(
     this: &mut Controller,
     topic: &mut Topic,
@@ -61,7 +64,8 @@ pub(super) fn bury(
     }
 }
 
-/// A subscription is about to become replicated. What its predecessor has acknowledged must not come back from other clusters.
+/// Assigns a generation to a subscription that is about to become replicated, so that a deleted
+/// predecessor's acknowledgments from other clusters are not applied to it.
 pub(super) fn begin(
     this: &mut Controller,
     topic: &mut Topic,
@@ -111,12 +115,12 @@ pub(super) fn is_buried(topic: &Topic, update: &Update) -> bool {
     })
 }
 
-/// Whether an update is about a predecessor.
+/// Returns whether an update refers to a deleted predecessor of the subscription.
 pub(super) fn is_outdated(member: &Member, generation: Option<u64>) -> bool {
     generation.is_some_and(|it| it < member.first_generation)
 }
 
-/// What the updates of a subscription name.
+/// Returns the generation to put in a subscription's updates.
 pub(super) fn of(this: &Controller, cx: &TopicContext<'_>, key: SubscriptionKey) -> Option<u64> {
     let member = this.members.get(&key);
     member

@@ -1,7 +1,7 @@
-//! Applying the acknowledgments of other Velas.
+//! Applies acknowledgments received from other Vela clusters.
 //!
-//! Their markers are stored like messages, and applied in the order of the log. So the sender waits for no read, and a crash loses
-//! none.
+//! Their markers are stored like messages and applied in log order. So the sender never waits for a
+//! read here, and a crash loses no acknowledgment.
 
 use std::task::{Poll, ready};
 
@@ -18,18 +18,19 @@ use crate::commit::catch_up::STRIDE;
 use crate::keys::SubscriptionKey;
 use crate::topic::{Topic, TopicContext, replication};
 
-/// A marker that is being applied.
+/// The progress of applying one acknowledgment marker from another cluster.
 pub(super) struct Applying {
     at: Position,
     key: SubscriptionKey,
     acks: Acks,
-    /// The backlog is done up to here.
+    /// The position up to which the backlog has been processed.
     after: Position,
-    /// Entries that it names, and that were not found yet.
+    /// The number of entries that the marker acknowledges and that have not been found yet.
     missing: u64,
 }
 
-/// A marker is about to be stored at this position.
+/// Registers an acknowledgment marker that is about to be stored at `at`, so that it is applied
+/// later.
 pub(super) fn expect(
     this: &mut Controller,
     topic: &mut Topic,
@@ -40,7 +41,7 @@ pub(super) fn expect(
     this.stored.inbox = Some((this.stored.inbox.map_or(at.before(), |it| it.0), at));
 }
 
-/// Whether a marker that is not applied may be readable.
+/// Returns whether an unapplied acknowledgment marker may be readable.
 pub(super) fn has_work(this: &Controller, topic: &Topic) -> bool {
     let next = |(after, last)| topic.state.ledgers.next(after).filter(|at| *at <= last);
     this.stored
@@ -48,7 +49,8 @@ pub(super) fn has_work(this: &Controller, topic: &Topic) -> bool {
         .is_some_and(|it| next(it) <= Some(topic.readable()))
 }
 
-/// Applies the readable markers. During a seek, or without room in the log, the next period tries again.
+/// Applies the readable acknowledgment markers. During a seek, or if the log is full, the next
+/// timer period retries.
 pub(super) fn poll(
     this: &mut Controller,
     topic: &mut Topic,
@@ -85,7 +87,8 @@ pub(super) fn poll(
 }
 
 impl Applying {
-    /// `None` if the entry is no such marker, or its subscription is not replicated here.
+    /// Starts applying an entry. Returns `None` if it is not an acknowledgment marker, or its
+    /// subscription is not replicated here.
     fn begin(
         this: &mut Controller,
         topic: &mut Topic,
@@ -126,7 +129,7 @@ impl Applying {
         })
     }
 
-    /// False if it cannot go on for now.
+    /// Continues applying the marker. Returns `false` if it cannot continue for now.
     fn advance(
         &mut self,
         this: &mut Controller,
@@ -158,7 +161,7 @@ impl Applying {
             }
             ready!(self.apply_page(this, topic, cx, first));
         }
-        // Only the count of the backlog depends on this.
+        // Acknowledge the marker itself. This affects only the backlog count.
         acknowledge(topic, cx, self.key, &[self.at]);
         if self.acks.kind() == AckKind::Start {
             this.change(topic, cx, self.key, |member| member.copied_from = None);
@@ -167,7 +170,9 @@ impl Applying {
         Poll::Ready(self.relay(this, topic, cx))
     }
 
-    /// Acknowledges what the marker names in the page of the unacknowledged entry `first`, and the hidden entries among that.
+    /// Acknowledges the entries that the marker names within the origin cache page of the
+    /// unacknowledged entry `first`, and the hidden entries (markers and aborted entries) among
+    /// them.
     fn apply_page(
         &mut self,
         this: &mut Controller,
@@ -197,7 +202,8 @@ impl Applying {
         if let (AckKind::Start, Some(cursor), Some(end)) = (self.acks.kind(), sub.cursor, end) {
             unconsumed::starting(topic, cx, cursor, end);
         }
-        // The work counts towards the turn's share, so the next page may have to wait.
+        // Charge the work to this event loop iteration's catch-up budget, so the next page may have
+        // to wait.
         _ = found
             .chunks(16 * STRIDE)
             .skip(1)
@@ -210,7 +216,8 @@ impl Applying {
         Poll::Ready(())
     }
 
-    /// The marker may have reached a third cluster before this cluster's messages. So it is sent again behind them.
+    /// Resends the marker's acknowledgments of this cluster's messages, because the marker may have
+    /// reached a third cluster before those messages did.
     fn relay(&self, this: &mut Controller, topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
         let (own, mut acks) = (
             own_source(topic, cx, 0).cluster,

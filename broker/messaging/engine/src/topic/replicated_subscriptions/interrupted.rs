@@ -1,7 +1,8 @@
-//! Chunked messages whose replication is interrupted.
+//! Tracks chunked messages whose replication was interrupted.
 //!
-//! A consumer gives up an incomplete message by acknowledging its chunks, and later does the same with the rest. Its source has it
-//! whole, so those acknowledgments must not travel.
+//! A consumer discards an incomplete message by acknowledging its chunks, and later does the same
+//! with the remaining chunks. The source cluster has the whole message, so those acknowledgments
+//! must not be replicated.
 
 use std::collections::BTreeMap;
 
@@ -18,21 +19,26 @@ use crate::subscription::chunks::Chunk;
 use crate::subscription::content::{Content, Hashed, content};
 use crate::topic::{Topic, TopicContext};
 
-/// Such messages that a topic tracks. The acknowledgments of further ones travel.
+/// Maximum number of incomplete replicated messages that a topic tracks. Acknowledgments of further
+/// ones are replicated normally.
 const MESSAGES_MAX: usize = 1024;
-/// Stretches of one message. Then the last one grows over the entries between its chunks.
+/// Maximum number of entry ranges tracked per chunked message. Beyond this, the last range is
+/// extended over the entries between the chunks.
 const STRETCHES_MAX: usize = 64;
 
-/// A copy that is incomplete, or was acknowledged while it was. The names of the fields are stored.
+/// A replicated chunked message that is incomplete, or was acknowledged while incomplete. The field
+/// names are part of the stored format.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Message {
-    /// The hash of its uuid.
+    /// The hash of the message's uuid.
     id: u32,
-    /// The first and the last entry of each stretch of its chunks.
+    /// The first and last position of each range of the message's chunks.
     stretches: Vec<(Position, Position)>,
-    /// The [hashes](subscription_id) of the subscriptions whose selectors reject it. Their acknowledgments give nothing up.
+    /// The [hashes](subscription_id) of the subscriptions whose selectors reject the message. Their
+    /// acknowledgments do not mean that it was discarded as incomplete.
     rejected_by: Vec<u32>,
-    /// The subscriptions that had acknowledged its first chunk when the last one arrived. Empty while it is incomplete.
+    /// The subscriptions that had already acknowledged the first chunk when the last chunk arrived.
+    /// Empty while the message is incomplete.
     given_up_by: Vec<u32>,
 }
 
@@ -80,13 +86,14 @@ pub(super) fn load(topic: &Topic) -> Messages {
     all.into_iter().map(|it| (it.id, it)).collect()
 }
 
-/// The chunk that an entry is, and the id of its message.
+/// Returns the id of an entry's chunked message and its chunk information, or `None` if the entry
+/// is not a chunk.
 pub(super) fn chunk_of(data: &[u8]) -> Option<(u32, Chunk)> {
     let metadata = Entry::parse(data).ok()?.metadata_view()?;
     Some((murmur3(metadata.uuid?), Chunk::of(&metadata)?))
 }
 
-/// A replicator's chunk was stored at this position.
+/// Records that a chunk from a remote replicator was stored at `at`.
 pub(super) fn arrived(
     this: &mut Controller,
     topic: &mut Topic,
@@ -148,7 +155,8 @@ pub(super) fn forget_trimmed(this: &mut Controller, topic: &mut Topic, cx: &mut 
     }
 }
 
-/// Splits a range of one ledger. Returns the end of its first part, and whether a subscription's acknowledgments of that part travel.
+/// Splits a range of one ledger at the first boundary of an interrupted message. Returns the end of
+/// the first part, and whether the subscription's acknowledgments of that part are replicated.
 pub(super) fn split(
     all: &Messages,
     sub: &Subscription,

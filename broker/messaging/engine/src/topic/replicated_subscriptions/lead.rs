@@ -1,4 +1,4 @@
-//! Telling the other clusters where the subscriptions are.
+//! Sends the positions of replicated subscriptions to the other clusters.
 
 use vela_log::Position;
 
@@ -6,12 +6,15 @@ use super::controller::{Controller, next_marker, sends_markers};
 use super::marker::{Marker, Update};
 use crate::topic::{Topic, TopicContext};
 
-/// With so many entries in the topic, a subscription is announced before its first update. The other clusters keep
-/// nothing for a subscription that they do not know, and a slow consumer would miss what they have trimmed.
+/// Number of entries in the topic at which a subscription is announced even before its first
+/// update. Other clusters retain nothing for a subscription that they do not know, so a slow
+/// consumer would miss what they have trimmed.
 const ANNOUNCE_AT_ENTRIES: u64 = 64;
-/// With fewer it is announced after this time, milliseconds: well before a topic without subscriptions drops entries.
+/// Delay in milliseconds after which a subscription is announced on a topic with fewer entries.
+/// This is well before a topic without subscriptions drops entries.
 const ANNOUNCE_AFTER_MS: u64 = 60_000;
-/// Updates that a topic writes at a time. The others wait for the next period; the longest unsent go first.
+/// Maximum number of subscription updates that a topic writes at a time. The rest wait for the next
+/// timer period; those unsent the longest go first.
 const UPDATES_MAX: usize = 512;
 
 pub(super) fn must_announce(this: &Controller, topic: &Topic, now_ms: u64) -> bool {
@@ -21,7 +24,8 @@ pub(super) fn must_announce(this: &Controller, topic: &Topic, now_ms: u64) -> bo
             || this.announce_at.is_some_and(|at| at <= now_ms))
 }
 
-/// True if a subscription waits for the time of its announcement.
+/// Sets the deadline for announcing new subscriptions. Returns `true` if a subscription is waiting
+/// for that deadline.
 pub(super) fn plan_announcement(this: &mut Controller, topic: &Topic, now_ms: u64) -> bool {
     let waits = this.has_unannounced
         && sends_markers(topic)
@@ -33,7 +37,8 @@ pub(super) fn plan_announcement(this: &mut Controller, topic: &Topic, now_ms: u6
     waits
 }
 
-/// Writes the updates that are due, and drops the snapshots that all have passed. False if updates are left.
+/// Writes the subscription updates that are due, and drops the snapshots that all subscriptions
+/// have passed. Returns `false` if updates remain.
 pub(super) fn send_updates(
     this: &mut Controller,
     topic: &mut Topic,

@@ -8,9 +8,9 @@ use vela_proto::{self as proto, MarkerType};
 
 use super::ranges::{Acks, Extension};
 
-/// Bytes of a marker's payload. A larger marker has no effect.
+/// Maximum size of a marker's payload in bytes. A larger marker is ignored.
 const PAYLOAD_MAX: usize = 16 << 10;
-/// The property of an update that has [`Update::asked_ms`]. Pulsar ignores it.
+/// The message property that carries [`Update::asked_ms`] in an update marker. Pulsar ignores it.
 const ASKED: &str = "vela.snapshot";
 const REQUEST: i32 = MarkerType::ReplicatedSubscriptionSnapshotRequest as i32;
 const RESPONSE: i32 = MarkerType::ReplicatedSubscriptionSnapshotResponse as i32;
@@ -29,7 +29,7 @@ pub(super) enum Marker {
     Request {
         id: String,
     },
-    /// Answers the cluster `to`.
+    /// The response to a snapshot request from the cluster `to`.
     Response {
         id: String,
         to: String,
@@ -38,18 +38,20 @@ pub(super) enum Marker {
     Update(Update),
 }
 
-/// A subscription has passed a snapshot. Without positions, it only exists.
+/// Announces that a subscription has acknowledged past a snapshot. Without positions, it only
+/// announces that the subscription exists.
 #[derive(Eq, PartialEq, Debug)]
 pub(super) struct Update {
     pub(super) subscription: String,
     pub(super) positions: Positions,
-    /// The positions answer requests of this time or earlier, by the sender's clock. Only Vela says so.
+    /// The time of the latest snapshot request that the positions respond to, by the sender's
+    /// clock. Only Vela sets this.
     pub(super) asked_ms: Option<u64>,
     /// Set if the sender also sends acknowledgments by their origins.
     pub(super) acks: Option<Acks>,
-    /// Pulsar and 0.3.0 name no [generation](super::generations).
+    /// The subscription's [generation](super::generations). Pulsar and Vela 0.3.0 send none.
     pub(super) generation: Option<u64>,
-    /// By the clock of its sender.
+    /// The marker's publish time, by the sender's clock.
     pub(super) published_ms: u64,
 }
 
@@ -73,7 +75,8 @@ fn to_wire((cluster, at): (String, Position)) -> proto::ClusterMessageId {
 }
 
 impl Marker {
-    /// `None` for a message, and for a marker that is malformed or of another type.
+    /// Parses a marker entry. Returns `None` for a message, and for a marker that is malformed or
+    /// of another type.
     pub(super) fn parse(data: &[u8]) -> Option<Marker> {
         let entry = Entry::parse(data).ok()?;
         let payload = Some(entry.payload).filter(|it| (1..=PAYLOAD_MAX).contains(&it.len()))?;
@@ -115,7 +118,7 @@ impl Marker {
         })
     }
 
-    /// The entry that the cluster `own` stores.
+    /// Encodes the marker as an entry published by the cluster `own`.
     pub(super) fn into_entry(self, own: &str, wall_ms: u64) -> BytesMut {
         let mut metadata = proto::MessageMetadata {
             producer_name: "pulsar.marker".into(),

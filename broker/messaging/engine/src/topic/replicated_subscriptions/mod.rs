@@ -1,14 +1,16 @@
-//! Replicated subscriptions: what a subscription has acknowledged is carried over to the other clusters.
+//! Replicated subscriptions: a subscription's acknowledgments are propagated to the other clusters.
 //!
-//! Each cluster has its own order of messages. Velas name entries by their [`origins`]: they [`export`] each
-//! [`consumption`], and [`import`] those of the others.
+//! Each cluster orders messages differently. Vela clusters identify entries by their [`origins`]
+//! (source cluster and position there): each cluster records local acknowledgments
+//! ([`consumption`]), sends them ([`export`]) and applies those of the others ([`import`]).
 //!
-//! With Pulsar (PIP-33) only the mark-delete position travels. It is translated by *snapshots*, for which the clusters
-//! [`exchange`] markers. The cluster with the consumers [`lead`]s: it sends an update when the subscription has passed a
-//! snapshot. The others [`follow`].
+//! With Pulsar (PIP-33), only the mark-delete position is replicated. It is translated through
+//! *snapshots*, which the clusters build by exchanging markers ([`exchange`]). The cluster with the
+//! consumers sends an update when the subscription has passed a snapshot ([`lead`]), and the others
+//! apply it ([`follow`]).
 //!
-//! Outgoing markers are entries of the topic, which keeps them in order with its messages. This file has what the rest of the
-//! engine calls.
+//! Outgoing markers are entries of the topic, which keeps them in order with its messages. This
+//! file contains the entry points for the rest of the engine.
 
 pub(super) mod by_origin;
 mod consumption;
@@ -56,7 +58,7 @@ fn with<T>(
     result
 }
 
-/// Continues where a topic was when it left memory.
+/// Resumes replicated subscription work when a topic is loaded.
 pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if cx.engine.settings.enable_replicated_subscriptions && store::is_used(&topic.state) {
         with(topic, cx, |this, topic, cx| {
@@ -69,7 +71,7 @@ pub(super) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// A topic with a controller may have new entries, or a cursor has moved.
+/// Reacts to new entries or cursor movements on a topic with replicated subscriptions.
 #[inline(never)]
 pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     with(topic, cx, |this, topic, cx| {
@@ -83,7 +85,8 @@ pub(super) fn poll(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     });
 }
 
-/// The periodic work. An ACK calls nothing here, so the timer runs for as long as a consumer has a backlog.
+/// Runs the periodic work for replicated subscriptions. ACKs do not trigger this work, so the timer
+/// keeps running while a consumer has a backlog.
 pub(super) fn on_timer(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     with(topic, cx, |this, topic, cx| {
         this.has_timer = false;
@@ -121,13 +124,14 @@ pub(super) fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>) -> Progress 
     })
 }
 
-/// A marker of this broker is committed.
+/// Handles the commit of a marker that this broker has written.
 pub(super) fn committed(topic: &mut Topic, cx: &mut TopicContext<'_>, marker: Position) {
     topic.confirmed = topic.confirmed.max(marker);
     topic.mark_dirty(cx.dirty);
 }
 
-/// Acts on a replicator's entry. True if it is a marker that is not to be stored.
+/// Handles an entry from a remote replicator if it is a marker. Returns `true` if the marker must
+/// not be stored.
 #[inline(never)]
 pub(super) fn receive(
     topic: &mut Topic,
@@ -151,7 +155,8 @@ pub(super) fn receive(
             .take_if(|_| !replication::target::is_allowed(cx.engine));
         has_acks = update.acks.is_some() && update.positions.is_empty();
     }
-    // Without a replicator to the source, no answer would reach it.
+    // Ignore markers from a cluster that this topic does not replicate to, because no response
+    // would reach it.
     if !replication::targets(topic).any(|it| it == source) {
         if has_acks
             && topic
@@ -190,7 +195,8 @@ pub(super) fn receive(
     !has_acks
 }
 
-/// The entry that [`receive`] has seen was stored at this position, or not at all.
+/// Completes [`receive`] for an entry. `at` is the position at which it was stored, or `None` if it
+/// was not stored.
 pub(super) fn received(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -279,7 +285,8 @@ pub(super) fn set_replicated(
     Answer::Done
 }
 
-/// A consumer has joined. As in Pulsar, it can turn replication on but not off, and is served if that is impossible.
+/// Handles a consumer that has joined. As in Pulsar, a consumer can enable subscription replication
+/// but not disable it, and is served even if enabling fails.
 pub(super) fn consumer_joined(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -297,7 +304,8 @@ pub(super) fn consumer_joined(
     }
 }
 
-/// A policy is about to discard backlogs up to `to`. A subscription without consumers then stops sending its position.
+/// Called before a policy discards backlogs up to `to`. An affected subscription without consumers
+/// then stops sending its position to other clusters.
 pub(super) fn discarding(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position) {
     unconsumed::discarding(topic, cx, to);
     if topic.replicated_subscriptions.is_some() {
@@ -312,7 +320,7 @@ pub(super) fn discarding(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Posit
     }
 }
 
-/// A durable subscription is about to be deleted.
+/// Called before a durable subscription is deleted, to leave a tombstone if it is replicated.
 pub(super) fn deleting(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if is_member(topic, key) {
         with(topic, cx, |this, topic, cx| {
@@ -321,13 +329,13 @@ pub(super) fn deleting(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscr
     }
 }
 
-/// The topic has got a replicator.
+/// Announces the replicated subscriptions to a replication target that was just added.
 pub(super) fn target_added(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     unconsumed::begin(topic, cx);
     by_origin::tell_again(topic, cx);
 }
 
-/// A cursor was reset. Updates from earlier snapshots must not undo that.
+/// Records that a cursor was reset, so that updates from earlier snapshots do not undo the reset.
 pub(super) fn cursor_reset(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if topic.replicated_subscriptions.is_some() && is_eligible(&topic.subs[key]) {
         let end = topic.state.ledgers.end();
@@ -339,7 +347,8 @@ pub(super) fn cursor_reset(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Su
     }
 }
 
-/// An operator skips entries up to `to`. If the subscription is a replicator, its target never gets them.
+/// Called when an operator skips entries up to `to`. If the subscription is a replicator, records
+/// that its target never receives them.
 pub(super) fn skipping(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,

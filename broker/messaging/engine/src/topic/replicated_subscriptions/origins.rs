@@ -1,6 +1,8 @@
-//! Translates between the positions of a topic's entries and those that they have where they were published.
+//! Translates between the local positions of a topic's entries and their *origins*: their positions
+//! in the clusters where they were published.
 //!
-//! Each entry names its origin, so this is only a cache. A [`Page`] is read from the log when it is first needed.
+//! Each entry records its origin, so this is only a cache. A [`Page`] is read from the log when it
+//! is first needed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,16 +21,19 @@ use crate::topic::produce::parse_position;
 use crate::topic::{Topic, TopicContext};
 
 const PAGE_ENTRIES: i64 = 8192;
-/// Bytes of a topic's pages, or a sixteenth of the working size if that is less. Further pages keep only their outlines, and
-/// are read again when an acknowledgment falls into them.
+/// Maximum bytes of a topic's origin cache pages, or a sixteenth of the working memory if that is
+/// less. Further pages keep only an outline (their sources and bounds), and are reread when an
+/// acknowledgment falls into them.
 const PAGES_MAX: u64 = 64 << 20;
-/// A page is stored when this much of it was read, counted in entries and in 4 KiB. A larger one than this is stored as an outline.
+/// A page is persisted once `STORE_AFTER` units of it were read, counting entries and 4 KiB of
+/// data. A page larger than `STORED_BYTES` is persisted only as an outline.
 const STORE_AFTER: usize = 1024;
 const STORED_BYTES: usize = 1024;
-/// The runs that an entry may continue.
+/// Number of a page's most recent source runs that a new entry may extend.
 const OPEN_RUNS: usize = 8;
 
-/// Entries that are consecutive both here and in their source: the first in the page, their number, and the first there.
+/// Entries that are consecutive both locally and in their source ledger: the first index in the
+/// page, the count, and the first entry id in the source.
 #[derive(Copy, Clone, Serialize, Deserialize)]
 struct Span(u16, u16, u32);
 
@@ -42,7 +47,7 @@ impl Span {
     }
 }
 
-/// Entries of one source, in its order.
+/// A page's entries from one source ledger, in source order.
 #[derive(Clone, Serialize, Deserialize)]
 struct Run {
     source: Source,
@@ -51,7 +56,8 @@ struct Run {
 }
 
 impl Run {
-    /// The parts of a range of one side that the run has, as ranges of the other side.
+    /// Translates the parts of `range` that this run covers from local to source entry ids or back,
+    /// as selected by `from` and `to`.
     fn translate(
         &self,
         range: Range<u32>,
@@ -70,7 +76,7 @@ impl Run {
             })
     }
 
-    /// The ranges of its source that a marker names, within its bounds.
+    /// Returns the ranges of source entries that a marker acknowledges within this run's bounds.
     fn named_by(&self, acks: &Acks) -> impl Iterator<Item = Range<u32>> {
         acks.sources
             .iter()
@@ -82,12 +88,12 @@ impl Run {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Page {
     first: Position,
-    /// The entries that were read.
+    /// The number of entries that have been read into the page.
     len: u16,
     runs: Vec<Run>,
     /// Markers and aborted entries, which no consumer gets.
     hidden: Vec<Range<u16>>,
-    /// It lacks the spans of its runs.
+    /// Whether the page is only an outline: its runs have bounds but no spans.
     is_outline: bool,
     #[serde(skip)]
     unstored: usize,
@@ -101,7 +107,8 @@ pub(super) fn last_of_page(at: Position) -> Position {
     Position::new(at.ledger, at.entry | (PAGE_ENTRIES - 1))
 }
 
-/// The origin of a copy. Pulsar before 4.0.4 does not tell it.
+/// Returns the source ledger and entry id of a replicated entry, or `None` if it has none, as with
+/// Pulsar before 4.0.4.
 pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(Source, i64)> {
     let at = parse_position(entry.property_values(SOURCE_POSITION).last()?)?;
     Some((
@@ -114,7 +121,7 @@ pub(super) fn origin_of_copy(entry: &Entry<'_>, cluster: &[u8]) -> Option<(Sourc
     ))
 }
 
-/// A ledger of this cluster, as other clusters know it.
+/// Returns the identity of a local ledger as other clusters know it.
 pub(super) fn own_source(topic: &Topic, cx: &TopicContext<'_>, ledger: i64) -> Source {
     let opened_ms = topic
         .state
@@ -162,7 +169,8 @@ impl Page {
         self.is_outline = true;
     }
 
-    /// Reads on to an entry, within the turn's share for consumers that catch up.
+    /// Reads the page's entries up to `through`, within the event loop iteration's budget for
+    /// catch-up reads.
     fn read(&mut self, topic: &Topic, cx: &mut TopicContext<'_>, through: Position) -> Poll<()> {
         let (own, mut hint) = (
             own_source(topic, cx, self.first.ledger),
@@ -195,7 +203,8 @@ impl Page {
         }
     }
 
-    /// `None` if the entry has no origin that other clusters would know.
+    /// Adds an entry's origin to the page. Returns `None` if the entry has no origin that other
+    /// clusters would know.
     fn add(&mut self, data: &[u8], own: Source) -> Option<()> {
         self.unstored += 1 + (data.len() >> 12);
         let entry = Entry::parse(data).ok()?;
@@ -249,14 +258,15 @@ impl Page {
         })
     }
 
-    /// An outline tells this too.
+    /// Returns whether the page may contain entries that `acks` names. Also works on a page reduced
+    /// to its outline.
     pub(super) fn may_have(&self, acks: &Acks) -> bool {
         self.runs
             .iter()
             .any(|run| run.named_by(acks).next().is_some())
     }
 
-    /// The entries that a marker names, in order.
+    /// Returns the local positions of the page's entries that a marker acknowledges, in order.
     pub(super) fn find(&self, acks: &Acks) -> Vec<Position> {
         let of_run = |run| {
             Run::named_by(run, acks)
@@ -274,7 +284,7 @@ impl Page {
             .collect()
     }
 
-    /// The hidden entries from this one on.
+    /// Returns the page's markers and aborted entries at or after `from`.
     pub(super) fn hidden(&self, from: Position) -> impl Iterator<Item = Position> {
         let from = self.index(from) as u16;
         let rest = self
@@ -286,10 +296,10 @@ impl Page {
     }
 }
 
-/// The pages of a topic, by their first positions.
+/// A topic's cache of entry origins: pages keyed by their first position.
 pub(super) struct Origins {
     pages: BTreeMap<Position, Page>,
-    /// The page that was last read. It keeps its spans in any case.
+    /// The page that was read last. It is never reduced to an outline.
     current: Position,
     charge: Charge,
 }
@@ -328,7 +338,8 @@ impl Origins {
         self.pages.entry(page.first).or_insert(page)
     }
 
-    /// The page of a readable position, read up to there.
+    /// Returns the page that contains the readable position `through`, after reading it up to that
+    /// position.
     pub(super) fn page(
         &mut self,
         (topic, store): (&mut Topic, &mut Store),

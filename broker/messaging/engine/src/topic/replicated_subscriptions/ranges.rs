@@ -1,4 +1,5 @@
-//! Acknowledgments as Velas send them to each other: ranges of the positions that entries have where they were published.
+//! The wire format of acknowledgments between Vela clusters: ranges of the positions that entries
+//! have in the cluster where they were published.
 
 use std::ops::Range;
 
@@ -7,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use vela_codec::replication::is_same_topic;
 use vela_log::Position;
 
-/// Ranges in one marker, of which each source counts as [`SOURCE_WEIGHT`]. The rest goes into the next.
+/// Maximum number of ranges in one marker, where each source ledger counts as [`SOURCE_WEIGHT`]
+/// ranges. The rest go into the next marker.
 const RANGES_MAX: usize = 1024;
 const SOURCE_WEIGHT: usize = 8;
 
@@ -19,10 +21,12 @@ pub(super) struct Source {
     pub(super) cluster: u32,
     #[prost(int64, tag = "2")]
     pub(super) ledger: i64,
-    /// The ledger's [stamp](vela_codec::replication); 0 for copies that Pulsar or an earlier Vela has sent.
+    /// The ledger's [stamp](vela_codec::replication) (topic creation and ledger opening times), or
+    /// 0 for entries replicated by Pulsar or an older Vela.
     #[prost(fixed64, tag = "3")]
     pub(super) stamp: u64,
-    /// Bounds of the entries' publish times. Without a stamp, they tell apart ledgers that had one id.
+    /// Bounds on the entries' publish times. Without a stamp, these distinguish ledgers that had
+    /// the same id.
     #[prost(uint64, tag = "4")]
     pub(super) earliest_ms: u64,
     #[prost(uint64, tag = "5")]
@@ -30,7 +34,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// The entries of any time.
+    /// Creates a source ledger identity that matches entries of any publish time.
     pub(super) fn new(cluster: &[u8], ledger: i64, stamp: u64) -> Self {
         Source {
             cluster: crate::murmur::murmur3(cluster),
@@ -58,7 +62,7 @@ impl Source {
             }
     }
 
-    /// Whether it is an earlier ledger of the same log.
+    /// Returns whether this is an earlier ledger of the same source topic as `other`.
     fn precedes(&self, other: &Source) -> bool {
         self.cluster == other.cluster
             && self.ledger < other.ledger
@@ -69,7 +73,7 @@ impl Source {
     }
 }
 
-/// Entries of one source, in rising order.
+/// Ranges of entries of one source ledger, in ascending order.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub(super) struct SourceRanges {
     #[prost(message, required, tag = "1")]
@@ -77,7 +81,8 @@ pub(super) struct SourceRanges {
     /// The first entry of each range, and the one after its last.
     #[prost(uint32, repeated, tag = "2")]
     bounds: Vec<u32>,
-    /// If set, all entries of the earlier ledgers are meant too, from this ledger and this entry of it on.
+    /// If set, the ranges also include all entries of the source topic's earlier ledgers, starting
+    /// at this ledger and `since_entry`.
     #[prost(int64, optional, tag = "3")]
     since_ledger: Option<i64>,
     #[prost(uint32, tag = "4")]
@@ -85,7 +90,8 @@ pub(super) struct SourceRanges {
 }
 
 impl SourceRanges {
-    /// The entries of a log after one position, up to the entry before `end` in the ledger of `source`.
+    /// Creates the ranges for a source topic's entries after `after` and before entry `end` of the
+    /// ledger `source`.
     pub(super) fn between(after: Position, source: Source, end: u32) -> Self {
         let since_entry = (after.entry + 1) as u32;
         let start = if after.ledger == source.ledger {
@@ -101,7 +107,7 @@ impl SourceRanges {
         }
     }
 
-    /// The parts of some entries of a ledger that it names.
+    /// Returns the parts of `entries`, in the ledger `source`, that these ranges include.
     pub(super) fn among(
         &self,
         source: &Source,
@@ -139,20 +145,22 @@ impl SourceRanges {
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Enumeration)]
 #[repr(i32)]
 pub(super) enum AckKind {
-    /// They were acknowledged at some time. That does not undo a seek of the receiver.
+    /// The entries were acknowledged at some earlier time. This does not undo a seek in the
+    /// receiving cluster.
     Repeated = 0,
-    /// They were just acknowledged.
+    /// The entries were just acknowledged.
     Fresh = 1,
-    /// The sender's cursor has passed them. Only a copy of the subscription begins there.
+    /// The entries precede the sender's backlog. Only a subscription that was created as a copy of
+    /// the sender's starts there.
     Start = 2,
 }
 
-/// What an update says about its subscription.
+/// The acknowledgments that an update marker carries for its subscription.
 #[derive(Clone, Eq, PartialEq, Message)]
 pub(super) struct Acks {
     #[prost(enumeration = "AckKind", tag = "1")]
     kind: i32,
-    /// The receiver is to send all that it has acknowledged.
+    /// Whether the receiver is asked to send all of its acknowledgments.
     #[prost(bool, tag = "2")]
     pub(super) asks: bool,
     #[prost(message, repeated, tag = "3")]
@@ -167,7 +175,8 @@ impl Acks {
         }
     }
 
-    /// Other markers have no effect: they may be of a later release.
+    /// Returns whether the acknowledgments are well-formed and of a known kind. Others are ignored,
+    /// since they may come from a later release.
     pub(super) fn is_valid(&self) -> bool {
         AckKind::is_valid(self.kind) && self.sources.iter().all(|it| it.bounds.is_sorted())
     }
@@ -180,14 +189,15 @@ impl Acks {
             >= RANGES_MAX
     }
 
-    /// Removes what 0.3.0 has inferred of entries that it had trimmed. A restore may have lost some of them unread.
+    /// Removes the acknowledgments that Vela 0.3.0 inferred for entries that it had trimmed. A
+    /// restore may have lost some of those entries unread.
     pub(super) fn remove_inferred(&mut self) {
         let is_start = self.kind() == AckKind::Start;
         self.sources
             .retain(|it| is_start || it.since_ledger.is_none());
     }
 
-    /// The most entries that it names.
+    /// Returns an upper bound on the number of entries that are acknowledged.
     pub(super) fn entries(&self) -> u64 {
         if self.sources.iter().any(|it| it.since_ledger.is_some()) {
             return u64::MAX;
@@ -219,7 +229,8 @@ impl Acks {
     }
 }
 
-/// Further fields of Pulsar's `ReplicatedSubscriptionsUpdate`, which Pulsar and earlier Velas pass over.
+/// Extra fields in Pulsar's `ReplicatedSubscriptionsUpdate`, which Pulsar and older Vela releases
+/// ignore.
 #[derive(Message)]
 pub(super) struct Extension {
     #[prost(message, optional, tag = "100")]

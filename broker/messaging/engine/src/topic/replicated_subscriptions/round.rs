@@ -10,12 +10,13 @@ use super::marker::{Positions, position_of};
 
 const ECHO: &str = "-echo";
 
-/// Names a request. Its number and its time rise with each request of a topic.
+/// Identifies a snapshot request. Its number and time increase with each request of a topic.
 #[derive(Copy, Clone, Default, Serialize, Deserialize)]
 pub(super) struct RequestId {
     number: u64,
     pub(super) wall_ms: u64,
-    /// Only another cluster has new messages. Such a request causes no further ones.
+    /// Whether the request was triggered only by another cluster's new messages. Such a request
+    /// triggers no further requests.
     pub(super) is_echo: bool,
 }
 
@@ -28,7 +29,7 @@ impl RequestId {
         }
     }
 
-    /// `None` for an id of Pulsar's, which is a UUID.
+    /// Parses a snapshot request id. Returns `None` for Pulsar's ids, which are UUIDs.
     pub(super) fn parse(id: &str) -> Option<Self> {
         let (number, wall_ms) = id
             .trim_end_matches(ECHO)
@@ -41,7 +42,8 @@ impl RequestId {
         })
     }
 
-    /// Whether the topic has lost the request `earlier`: it was restored or made anew since.
+    /// Returns whether the sending topic has lost its request `earlier`, which means that it was
+    /// restored or recreated since.
     pub(super) fn has_forgotten(self, earlier: Self) -> bool {
         self.wall_ms > earlier.wall_ms && self.number <= earlier.number
     }
@@ -57,14 +59,15 @@ impl std::fmt::Display for RequestId {
 #[derive(Serialize, Deserialize)]
 pub(super) struct Round {
     pub(super) is_echo: bool,
-    /// Answers to requests from this time on count. A repeated request leaves it, so no answer comes too late.
+    /// Responses to requests from this time on are accepted. Repeating a request does not change
+    /// the time, so late responses still count.
     asked_ms: Option<u64>,
     answers: Positions,
     /// The answers to the first request, once the second is due.
     first: Option<Positions>,
 }
 
-/// What a round needs next.
+/// The next action of a snapshot round.
 pub(super) enum Step {
     Ask,
     Wait,
@@ -85,7 +88,8 @@ impl Round {
         self.asked_ms.get_or_insert(id.wall_ms);
     }
 
-    /// False if the answer does not count: a replicator may send a marker twice.
+    /// Records a cluster's response. Returns `false` if it is stale or a duplicate; a replicator
+    /// may send a marker twice.
     pub(super) fn answered(&mut self, id: RequestId, cluster: &str, position: Position) -> bool {
         let counts = self.asked_ms.is_some_and(|ms| id.wall_ms >= ms)
             && position_of(&self.answers, cluster).is_none();

@@ -7,19 +7,20 @@ use super::marker::{Positions, position_of};
 
 /// Snapshots that a topic keeps for each replicated subscription. Beyond that they are thinned out.
 const PER_SUBSCRIPTION_MAX: usize = 30;
-/// The same for all its subscriptions together.
+/// Maximum number of snapshots that a topic keeps for all its subscriptions together.
 const PER_TOPIC_MAX: usize = 1024;
 
-/// What the other clusters had up to their `positions` and have sent here, lies at or before `local`.
+/// A mapping between cluster positions: all messages that the other clusters had up to `positions`,
+/// and replicated here, lie at or before `local`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Snapshot {
     pub(super) local: Position,
     pub(super) positions: Positions,
-    /// The time of the last request for it.
+    /// The time of the last request sent for this snapshot.
     pub(super) asked_ms: u64,
 }
 
-/// In the order of the log. Methods that remove snapshots return their local positions.
+/// A topic's snapshots in log order. Methods that remove snapshots return their local positions.
 pub(super) struct Snapshots(Vec<Snapshot>);
 
 impl Snapshots {
@@ -41,7 +42,8 @@ impl Snapshots {
         self.0.drain(..passed).map(|it| it.local).collect()
     }
 
-    /// Whether a cluster's position has gone back, so that its earlier ones may name other entries now.
+    /// Returns whether a cluster's position has moved backwards, so that its positions in earlier
+    /// snapshots may now refer to other entries.
     pub(super) fn are_outdated_by(&self, cluster: &str, position: Position) -> bool {
         self.0
             .last()
@@ -54,10 +56,12 @@ impl Snapshots {
         self.0.push(snapshot);
     }
 
-    /// Removes one snapshot if there are too many for subscriptions at these sorted `cursors`.
+    /// Removes one snapshot if there are too many for subscriptions at the sorted positions
+    /// `cursors`.
     ///
-    /// It is of the longest run between two cursors, and leaves the smallest gap there. The ends of a run stay, so
-    /// even the slowest consumer reaches its next snapshot, and one that stands still takes none from the others.
+    /// The snapshot is taken from the longest sequence between two cursors, where it leaves the
+    /// smallest gap. Both ends of a sequence are kept, so even the slowest consumer reaches its
+    /// next snapshot, and a stalled consumer takes no snapshots from the others.
     pub(super) fn thin(
         &mut self,
         cursors: &[Position],

@@ -1,5 +1,5 @@
-//! Where a subscription's backlog begins in the log of each origin. That says what its cursor has passed, also of entries that
-//! are trimmed.
+//! Finds where a subscription's backlog begins in each origin cluster's log. This tells other
+//! clusters which entries its cursor has passed, including trimmed ones.
 
 use std::task::{Poll, ready};
 
@@ -13,9 +13,10 @@ use crate::keys::SubscriptionKey;
 use crate::topic::produce::marks;
 use crate::topic::{Topic, TopicContext};
 
-/// Entries of a backlog that are searched for the first of each origin. Nothing is said of an origin that is not found by then.
+/// Maximum number of backlog entries searched for the first entry of each origin cluster. No start
+/// is reported for an origin that is not found by then.
 const SEARCHED_MAX: u64 = 32_768;
-/// Origins of which something is said.
+/// Maximum number of origin clusters for which a start is reported.
 const ORIGINS_MAX: usize = 16;
 
 pub(super) struct StartSearch {
@@ -23,9 +24,10 @@ pub(super) struct StartSearch {
     passed: Position,
     after: Position,
     end: Position,
-    /// All that the topic had then of the origins that were not found yet.
+    /// For each origin not yet found in the backlog: all of its entries that the topic had when the
+    /// search began.
     missing: Vec<SourceRanges>,
-    /// All before the first entry of each other origin.
+    /// For each origin that was found: all of its entries before the first one in the backlog.
     found: Vec<SourceRanges>,
 }
 
@@ -109,7 +111,8 @@ impl StartSearch {
         Poll::Ready(())
     }
 
-    /// The start for a copy of the subscription.
+    /// Returns the acknowledgments that tell another cluster where its copy of the subscription
+    /// starts.
     pub(super) fn finish(&self) -> Acks {
         let mut start = Acks::new(AckKind::Start);
         start.sources.clone_from(&self.found);

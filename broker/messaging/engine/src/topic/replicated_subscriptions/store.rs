@@ -55,7 +55,8 @@ pub(super) fn all<T: DeserializeOwned>(state: &TopicState, prefix: &str) -> Vec<
         .collect()
 }
 
-/// The memory of a value, which is held as text and parsed.
+/// Returns the memory of a stored value in bytes, counted twice because it is held both as text and
+/// parsed.
 fn bytes(state: &TopicState, key: &str) -> u64 {
     let value = state.properties.get(key);
     value.map_or(0, |value| 2 * cost::pair(key, value.len()))
@@ -74,7 +75,7 @@ impl Store {
         account.has_room(Kind::Acknowledgments, self.0.owner(), 1)
     }
 
-    /// Writes nothing if the value is unchanged.
+    /// Stores a value as JSON in a topic property. Writes nothing if the value is unchanged.
     pub(super) fn put(
         &mut self,
         topic: &mut Topic,

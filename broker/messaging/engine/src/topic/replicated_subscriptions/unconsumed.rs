@@ -1,5 +1,6 @@
-//! How far the cursors of a replicated topic have moved without a consumer or an operator. Only beyond that is a cursor
-//! proof of consumption. It is kept for all durable subscriptions, because any may be replicated later.
+//! Tracks how far a replicated topic's cursors have moved without any action by a consumer or an
+//! operator. Only beyond that point does a cursor prove consumption. This is tracked for all
+//! durable subscriptions, because any of them may be replicated later.
 
 use vela_log::replicators::{position_property, position_value};
 use vela_log::{CursorId, Position, TopicState, given_up};
@@ -11,7 +12,8 @@ use crate::subscription::roles;
 use crate::topic::replication::target::is_allowed;
 use crate::topic::{Topic, TopicContext};
 
-/// The last entry that a TTL, a quota or a truncation has discarded. Without this property nothing has been noted.
+/// The topic property with the last entry that a TTL, a quota or a truncation has discarded. If it
+/// is absent, tracking has not started.
 const DISCARDED: &str = "unconsumed";
 
 fn start_key(cursor: CursorId) -> String {
@@ -32,8 +34,9 @@ fn raise(topic: &mut Topic, cx: &mut TopicContext<'_>, key: &str, to: Position) 
     }
 }
 
-/// Whether moves are noted. That begins with the first replicator or with an upgrade, and no earlier move counts as consumption.
-/// The exception is a subscription that has been sending its position by snapshots.
+/// Starts tracking cursor moves if possible, and returns whether they are tracked. Tracking starts
+/// with the first replicator or after an upgrade. No earlier move counts as consumption, except on
+/// a subscription that has been replicating its position through snapshots.
 pub(crate) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
     if topic.state.properties.contains_key(DISCARDED) {
         return true;
@@ -61,12 +64,12 @@ pub(crate) fn begin(topic: &mut Topic, cx: &mut TopicContext<'_>) -> bool {
     true
 }
 
-/// Backlogs are about to be discarded up to `to`.
+/// Records that backlogs are about to be discarded up to `to`.
 pub(crate) fn discarding(topic: &mut Topic, cx: &mut TopicContext<'_>, to: Position) {
     raise(topic, cx, DISCARDED, to.min(topic.readable()));
 }
 
-/// A cursor is about to begin after `at`.
+/// Records that a cursor starts after `at`, so that earlier entries do not count as consumed.
 pub(crate) fn starting(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -94,7 +97,8 @@ pub(super) fn has_losses(topic: &Topic, key: SubscriptionKey) -> bool {
     discarded(&topic.state) > start(topic, key).or(Some(Position::EARLIEST))
 }
 
-/// What a subscription has acknowledged after this position was consumed or skipped.
+/// Returns the position after which a subscription's acknowledged entries were really consumed or
+/// skipped.
 pub(super) fn through(topic: &Topic, key: SubscriptionKey) -> Position {
     discarded(&topic.state)
         .max(start(topic, key))

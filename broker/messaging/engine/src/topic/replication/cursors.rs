@@ -1,4 +1,4 @@
-//! Creating and deleting a topic's replicators, as the lists of clusters say.
+//! Creates and deletes a topic's replicators according to its list of replication clusters.
 
 use vela_config::ReplicationStart;
 use vela_log::replicators::{TARGET_PROPERTY, target_of};
@@ -16,7 +16,7 @@ use crate::subscription::replicator::Replicator;
 use crate::topic::consume::cursor::{self, Disconnect};
 use crate::topic::{Topic, TopicContext};
 
-/// The initial property of a replicator's cursor that has its first mark-delete position.
+/// The property of a replicator's cursor that records its initial mark-delete position.
 const START_PROPERTY: &str = "vela.start";
 
 /// The position after which the replicator to a cluster began.
@@ -38,7 +38,7 @@ pub(crate) fn wanted<'a>(
     replication::of_topic(&cx.metadata, name).targets(&cx.settings.cluster_name)
 }
 
-/// Gives a topic the replicators that its list names, and no others.
+/// Creates and deletes replicators so that they match the topic's list of replication clusters.
 #[inline(never)]
 pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if topic.deleting || topic.deleted {
@@ -54,7 +54,7 @@ pub(crate) fn configure(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Keeps or deletes one replicator.
+/// Deletes a replicator if its cluster is no longer among the topic's replication clusters.
 fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let Some(replicator) = &mut topic.subs[key].replicator else {
         return vela_base::broken!("a replicator of {} is an ordinary subscription", topic.name);
@@ -63,7 +63,8 @@ fn review(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     match (std::mem::replace(&mut replicator.is_listed, stays), stays) {
         (true, true) => {}
         (false, true) => topic.mark_dirty(cx.dirty),
-        // The shard has just arrived, and its former owner may have seen a newer list than this core has.
+        // Delay the deletion: the shard has just moved here, and its former owner may have seen a
+        // newer cluster list than this core has.
         (false, false) if cx.now.ms < cx.commits.readers_expected_until => {
             reading::set_timer(topic, cx, key, reading::REPEAT_MS);
         }
@@ -104,8 +105,9 @@ fn delete(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     topic.delete_subscription(cx, key);
 }
 
-/// Why the admin API may not do this to the subscription of this name, if it may not. A replicator's backlog can be
-/// read and skipped, which is the way past an entry that the target refuses. It can be reset to fill a gap.
+/// Returns why the admin API may not apply `request` to the named subscription, if it is forbidden.
+/// A replicator's backlog can be read and skipped, which is how to get past an entry that the
+/// target rejects. It can be reset only to resend entries that the target has lost.
 pub(crate) fn refusal(topic: &Topic, name: &str, request: &SubscriptionRequest) -> Option<String> {
     use SubscriptionRequest::{Create, Delete, ResetTo, ResetToTime, Scheduled, SetProperties};
     if matches!(request, Create { properties, .. } if target_of(name, properties).is_some()) {

@@ -1,4 +1,5 @@
-//! The source side of geo-replication. A replicator is a subscription that only the pump may read.
+//! The source side of geo-replication. A replicator is a subscription that only the broker's
+//! replication sender (the pump) may read.
 
 pub(crate) mod cursors;
 pub(crate) mod reading;
@@ -21,7 +22,7 @@ fn replicators(topic: &Topic) -> impl Iterator<Item = (SubscriptionKey, &Replica
     keys.filter_map(|key| Some((*key, topic.subs[*key].replicator.as_deref()?)))
 }
 
-/// The replicators whose targets the topic's list names.
+/// Returns the replicators whose target is in the topic's list of replication clusters.
 pub(super) fn listed(topic: &Topic) -> impl Iterator<Item = (SubscriptionKey, &Replicator)> {
     replicators(topic).filter(|(_, it)| it.is_listed)
 }
@@ -35,19 +36,20 @@ pub(crate) fn targets(topic: &Topic) -> impl Iterator<Item = &str> {
     listed(topic).map(|(_, it)| &*it.cluster)
 }
 
-/// The entries that targets have not confirmed, added up.
+/// Returns the total number of entries that the target clusters have not confirmed.
 pub(crate) fn backlog(topic: &Topic) -> u64 {
     listed(topic)
         .map(|(key, _)| cursor::backlog(topic, key))
         .sum()
 }
 
-/// Whether a replicator has yet to read if it has work. Until then the topic stays loaded.
+/// Returns whether a replicator must still read the log to find out if it has entries to send. The
+/// topic stays loaded until then.
 pub(super) fn is_searching(topic: &Topic) -> bool {
     replicators(topic).any(|(_, it)| it.is_searching())
 }
 
-/// What a topic gets from other clusters and sends to them, by cluster.
+/// Returns the topic's inbound and outbound replication statistics, by cluster.
 pub(crate) fn stats(topic: &mut Topic, now: Now) -> BTreeMap<String, ReplicatorStats> {
     let inbound = topic.producers.values_mut().filter_map(|producer| {
         producer.open.replicator?;
@@ -65,7 +67,8 @@ pub(crate) fn stats(topic: &mut Topic, now: Now) -> BTreeMap<String, ReplicatorS
         ))
     });
     let mut all: BTreeMap<_, _> = inbound.collect();
-    // They count as one entry, so a backlog of 0 says that consumers can move.
+    // Unsent acknowledgments count as one backlog entry, so that a backlog of 0 means consumers can
+    // safely switch clusters.
     let has_unsent_acks = super::replicated_subscriptions::by_origin::has_unsent(topic);
     for key in &topic.replicators {
         let sub = &mut topic.subs[*key];
@@ -79,17 +82,20 @@ pub(crate) fn stats(topic: &mut Topic, now: Now) -> BTreeMap<String, ReplicatorS
     all
 }
 
-/// The refusal of an id that [is foreign](is_foreign).
+/// The error text for a message id that [belongs to another cluster](is_foreign).
 pub(super) const FOREIGN_ID: &str =
     "the message id is not of this topic; another cluster may have issued it";
 
-/// Whether a replicated topic has never had the ledger of a message id. An id before its oldest ledger passes nothing of the log.
+/// Returns whether a message id names a ledger that this replicated topic never had, so that it may
+/// be from another cluster. Ids before the oldest ledger are harmless, because they skip no
+/// entries.
 #[inline]
 pub(super) fn is_foreign(topic: &Topic, at: Position) -> bool {
     at.ledger != topic.confirmed.ledger && is_unknown(topic, at)
 }
 
-/// A reader has started at such an id, or a consumer has acknowledged one cumulatively.
+/// Reports that a reader started at, or a consumer cumulatively acknowledged, a message id from
+/// another cluster.
 #[cold]
 pub(super) fn report_foreign(topic: &Topic, cx: &mut super::TopicContext<'_>, subscription: &str) {
     let subject = format_args!("{subscription} of {}", topic.name);

@@ -1,6 +1,8 @@
-//! A topic and the pump: asking for a reader, admitting it, dispatching to it, and its reports.
+//! The topic's interface to the geo-replication sender (the pump): requesting a reader, admitting
+//! it, dispatching to it, and handling its status reports.
 //!
-//! A replicator asks again and again while it has work and no reader, so the pump need not remember anything.
+//! A replicator repeats its request while it has work and no reader, so the pump need not remember
+//! anything.
 
 use std::sync::Arc;
 
@@ -18,12 +20,14 @@ use crate::topic::clients::OpenError;
 use crate::topic::consume::cursor::Disconnect;
 use crate::topic::{Topic, TopicContext, discards};
 
-/// Until a replicator asks for a reader again, milliseconds.
+/// Interval at which a replicator repeats its request for a reader, in milliseconds.
 pub(crate) const REPEAT_MS: u64 = 5000;
-/// The same if the core's queue had no room for it, or its topic is still being created.
+/// Retry interval in milliseconds if the core's queue of reader requests was full, or the topic is
+/// still being created.
 const RETRY_MS: u64 = 250;
 
-/// Checks a SUBSCRIBE of the pump, to which no limit of consumers applies, and points it at its replicator.
+/// Validates a SUBSCRIBE from the replication sender and points it at the replicator's
+/// subscription. Consumer limits do not apply.
 pub(crate) fn admit(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -33,7 +37,8 @@ pub(crate) fn admit(
         return Err((ServerError::ServiceNotReady, text));
     }
     cursors::configure(topic, cx);
-    // An opening that has waited for a probe has the name of the cursor already.
+    // A request that has waited for a liveness probe already carries the cursor's name, which may
+    // end in `~`.
     let cluster = open.subscription.strip_prefix(CURSOR_PREFIX);
     let Some(key) = cluster.and_then(|it| find(topic, it.trim_end_matches('~'))) else {
         let text = format!(
@@ -51,7 +56,8 @@ pub(crate) fn admit(
     Ok(())
 }
 
-/// Takes a report of the pump. The replicator may have been deleted meanwhile.
+/// Handles a status report from the replication sender. The replicator may have been deleted
+/// meanwhile.
 pub(crate) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, report: Report) {
     cx.engine.counters.messages_dropped += report.dropped;
     if let Some(key) = find(topic, &report.cluster)
@@ -63,13 +69,15 @@ pub(crate) fn report(topic: &mut Topic, cx: &mut TopicContext<'_>, report: Repor
         if let Some(greeting) = report.greeting {
             super::target::greeted(topic, cx, key, greeting);
         }
-        // The pump repeats its last report after each SUBSCRIBE. If that is outdated, it must not close the new reader.
+        // The replication sender repeats its last report after each SUBSCRIBE. An outdated report
+        // must not close the new reader.
         end_needless_wait(topic, key);
         topic.mark_dirty(cx.dirty);
     }
 }
 
-/// True if the replicator has waited for an entry that was skipped or has expired.
+/// Clears a replicator's waiting status if its entry has been skipped or has expired. Returns
+/// `true` if it was cleared.
 fn end_needless_wait(topic: &mut Topic, key: SubscriptionKey) -> bool {
     let sub = &mut topic.subs[key];
     let cursor = sub.cursor.and_then(|id| topic.state.cursors.get(&id));
@@ -77,7 +85,8 @@ fn end_needless_wait(topic: &mut Topic, key: SubscriptionKey) -> bool {
         .is_some_and(|(it, cursor)| it.end_needless_wait(&cursor.acks))
 }
 
-/// Lets some replicators read on. Those that have work and no reader ask for one.
+/// Runs a dispatch pass on the replicators selected by `which`. Those that have work but no reader
+/// request one.
 #[inline(never)]
 pub(crate) fn dispatch(
     topic: &mut Topic,
@@ -92,7 +101,8 @@ pub(crate) fn dispatch(
             continue;
         }
         if end_needless_wait(topic, key) {
-            // The pump need not sit out its back-off for an entry that is gone.
+            // Disconnect the replication sender, so that it does not wait out its backoff for an
+            // entry that is gone.
             topic.disconnect_consumers(cx, key, None, Disconnect::Seek);
         }
         if topic.is_persistent() {
@@ -141,7 +151,8 @@ fn read_on(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     }
 }
 
-/// A non-persistent topic keeps nothing for later, so its replicators always want a reader.
+/// Requests a reader from the replication sender if the replicator has work. A non-persistent topic
+/// stores nothing for later, so its replicators always need a reader.
 fn ask_for_reader(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let sub = &topic.subs[key];
     if let Some(replicator) = &sub.replicator
@@ -159,7 +170,7 @@ fn ask_for_reader(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscriptio
     }
 }
 
-/// Has a replicator looked at again, unless its timer is set.
+/// Schedules another check of a replicator, unless its timer is already set.
 pub(super) fn set_timer(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -174,7 +185,7 @@ pub(super) fn set_timer(
     }
 }
 
-/// That timer is due. The replicator may have been deleted meanwhile.
+/// Handles a replicator's timer. The replicator may have been deleted meanwhile.
 pub(crate) fn on_timer(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if let Some(replicator) = topic
         .subs

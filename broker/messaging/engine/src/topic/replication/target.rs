@@ -1,4 +1,5 @@
-//! Comparing a topic with its targets. Each replicator keeps what it knows of its own in a property of the topic.
+//! Compares a topic's state with that of its replication targets. Each replicator stores its
+//! knowledge of its target in a topic property.
 
 use vela_base::format::Feature;
 use vela_log::{CursorId, Position, TopicState};
@@ -16,7 +17,7 @@ use crate::topic::produce::marks;
 use crate::topic::replicated_subscriptions::{self, by_origin};
 use crate::topic::{Topic, TopicContext};
 
-/// How long the position that a busy target has confirmed may stay unstored, milliseconds.
+/// Maximum delay before the position confirmed by a busy target is persisted, in milliseconds.
 const STORE_MS: u64 = 1000;
 
 /// Whether the stored format lets regions compare their state.
@@ -55,7 +56,8 @@ fn store(topic: &mut Topic, cx: &mut TopicContext<'_>, cursor: CursorId, value: 
     }
 }
 
-/// Changes and stores what a replicator knows. Any other subscription is left alone.
+/// Changes and persists a replicator's knowledge of its target. Does nothing for other
+/// subscriptions.
 fn change<T>(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -74,14 +76,15 @@ fn change<T>(
     Some(outcome)
 }
 
-/// The replicator is being deleted.
+/// Deletes the stored target state of a replicator that is being deleted.
 pub(super) fn forget(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     if let Some(cursor) = topic.subs[key].cursor {
         store(topic, cx, cursor, &[]);
     }
 }
 
-/// Stores how far the target has confirmed, or has the replicator's timer do that.
+/// Persists the position that the target has confirmed if that is due, or else sets the
+/// replicator's timer to do so later.
 pub(super) fn store_when_due(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     match topic.subs[key]
         .replicator
@@ -94,12 +97,14 @@ pub(super) fn store_when_due(topic: &mut Topic, cx: &mut TopicContext<'_>, key: 
     }
 }
 
-/// For each target, whether it takes acknowledgments by their origins, if that is known.
+/// Returns for each target whether it accepts acknowledgments addressed by origin position, if
+/// known.
 pub(crate) fn take_acks(topic: &Topic) -> impl Iterator<Item = Option<bool>> {
     listed(topic).map(|(_, it)| it.target.takes_acks)
 }
 
-/// A cluster has sent such acknowledgments. It may have been upgraded since its greeting.
+/// Records that a cluster has sent acknowledgments addressed by origin position, and so accepts
+/// them too. It may have been upgraded since its handshake.
 pub(crate) fn sends_acks(topic: &mut Topic, cx: &mut TopicContext<'_>, cluster: &str) {
     let key = find(topic, cluster);
     if key.and_then(|key| change(topic, cx, key, |it| it.takes_acks.replace(true))?) == Some(false)
@@ -137,7 +142,8 @@ pub(super) fn greeted(
     by_origin::tell_again(topic, cx);
 }
 
-/// The target has lost data, and no replicator sends a message back to the cluster in which it was published.
+/// Records that the target has lost data that was published there. No replicator sends such
+/// messages back to their origin cluster.
 fn note_unreturned(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     let has_copies =
         marks::ends(&topic.state).any(|it| Some(it.0) == topic.subs[key].replicates_to());
@@ -147,7 +153,8 @@ fn note_unreturned(topic: &mut Topic, cx: &mut TopicContext<'_>, key: Subscripti
     }
 }
 
-/// The finding of that, for as long as a replicated subscription has entries of that time.
+/// Returns a diagnosis that the target has lost messages published there, while a replicated
+/// subscription still has a backlog from that time.
 pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<Wait> {
     let (through, since_ms) = sub.replicator.as_ref()?.target.unreturned?;
     let state = &*topic.state;
@@ -164,7 +171,8 @@ pub(crate) fn unreturned_wait(topic: &Topic, sub: &Subscription) -> Option<Wait>
     ))
 }
 
-/// A cluster was restored or set up anew: its replicator connects, and subscriptions are announced again.
+/// Handles a target cluster that was restored or rebuilt: the replicators reconnect, and
+/// subscriptions are announced again.
 pub(crate) fn compare(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: Responder) {
     for key in topic.replicators.clone() {
         note_unreturned(topic, cx, key);
@@ -178,7 +186,8 @@ pub(crate) fn compare(topic: &mut Topic, cx: &mut TopicContext<'_>, responder: R
     topic.answer_after_commit(cx, responder, Answer::Done);
 }
 
-/// A cursor is about to be reset. If it is a replicator's, that fills its gap from there on.
+/// Called before a cursor is reset. For a replicator, the reset resends the entries that the target
+/// has lost, starting at `to`.
 pub(crate) fn reset(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -202,12 +211,13 @@ pub(crate) fn reset(
     }
 }
 
-/// An operator accepts the gap.
+/// Clears a replicator's record of entries lost on the target, after an operator has accepted the
+/// loss.
 pub(crate) fn dismiss_gap(topic: &mut Topic, cx: &mut TopicContext<'_>, key: SubscriptionKey) {
     change(topic, cx, key, |it| (it.gap, it.unreturned) = (None, None));
 }
 
-/// The finding of a gap, for as long as the topic has entries of it.
+/// Returns a diagnosis of entries that the target has lost, while the topic still has some of them.
 pub(crate) fn gap_wait(topic: &Topic, sub: &Subscription) -> Option<Wait> {
     let (gap, ledgers) = (sub.replicator.as_ref()?.target.gap?, &topic.state.ledgers);
     let after = gap
@@ -222,7 +232,8 @@ pub(crate) fn gap_wait(topic: &Topic, sub: &Subscription) -> Option<Wait> {
     ))
 }
 
-/// The topic's schema is erased, so its numbers may soon mean other schemas. Both directions learn them anew.
+/// Restarts replication in both directions after the topic's schema was deleted, because its
+/// version numbers may be reused for other schemas.
 pub(crate) fn schema_erased(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     for key in topic.replicators.clone() {
         topic.disconnect_consumers(

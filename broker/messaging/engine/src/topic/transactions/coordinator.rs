@@ -1,4 +1,5 @@
-//! A coordinator: opening, deciding and timing out transactions, and telling their topics.
+//! A transaction coordinator: opens, decides and times out transactions, and notifies their topics
+//! of the outcome.
 
 use std::collections::BTreeMap;
 
@@ -15,28 +16,33 @@ use crate::name::TopicName;
 use crate::timers::TopicTimer;
 use crate::topic::{Topic, TopicContext};
 
-/// The longest time-out, milliseconds. An open transaction holds back the consumers of its topics.
+/// Maximum transaction timeout in milliseconds. An open transaction blocks the consumers of its
+/// topics.
 const TIMEOUT_MAX_MS: u64 = 24 * 3600 * 1000;
-/// Topics of one transaction.
+/// Maximum number of topics in one transaction.
 const TOPICS_MAX: usize = 4096;
-/// Bits of a number that count within one ledger id. Those ids are never given twice, not even after a restore.
+/// Number of low bits of a transaction number that are a counter. The high bits are a ledger id,
+/// which is never reused, not even after a restore.
 const COUNTER_BITS: u32 = 16;
-/// END_TXN waits so long for the topics, milliseconds. Its outcome is final anyway. Failed requests are repeated as often.
+/// How long END_TXN waits for the topics to confirm, in milliseconds; the outcome is final
+/// regardless. Failed notifications are retried at the same interval.
 const PATIENCE_MS: u64 = 1000;
-/// A topic that has not answered is told again after this time, milliseconds.
+/// Interval after which a topic that has not responded is notified of the outcome again, in
+/// milliseconds.
 const SILENCE_MS: u64 = 30_000;
 
-/// A transaction that is not done.
+/// The in-memory state of a transaction that is not completed yet.
 #[derive(Default)]
 pub(super) struct Running {
-    /// When its timer is due.
+    /// The deadline of the transaction's timer.
     timer_at: Option<u64>,
     holding: Holding,
-    /// Once the decision is committed: the topics that have not confirmed it, each with the time to tell it again.
+    /// Once the decision is committed: the topics that have not confirmed it, each with the time at
+    /// which to notify it again.
     untold: Option<BTreeMap<String, u64>>,
-    /// How often it has looked for topics to tell.
+    /// The number of times the coordinator has checked for topics to notify.
     rounds: u64,
-    /// Requests to end it. Each session bounds its own.
+    /// The pending END_TXN requests. Each session bounds its own number.
     waiting: Vec<Responder>,
 }
 
@@ -66,7 +72,8 @@ fn not_found(txn: TxnId) -> Answer {
     )))
 }
 
-/// The answer about a transaction that was never opened, or is forgotten.
+/// Returns the response for a transaction that was never opened or whose outcome is no longer
+/// remembered.
 fn unknown(topic: &Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> Answer {
     if stored(topic).is_none_or(|it| txn.number() > it.coordinator.forgotten()) {
         return not_found(txn);
@@ -78,7 +85,8 @@ fn unknown(topic: &Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> Answer {
     )))
 }
 
-/// Flink takes InvalidTxnStatus for "committed already", so an aborted transaction is one that is not found.
+/// Returns the error for a request on a finished transaction. Flink interprets InvalidTxnStatus as
+/// "already committed", so an aborted transaction is reported as not found.
 fn has_ended(txn: TxnId, decision: Decision) -> Answer {
     Answer::Transaction(match decision {
         Decision::Committed => {
@@ -138,10 +146,11 @@ pub(super) fn open(
     Answer::Transaction(TransactionAnswer::Opened(txn))
 }
 
-/// The decision as the log has it; `None` if the transaction is open or not known.
+/// Returns the decision recorded in the log, or `None` if the transaction is open or unknown.
 ///
-/// A broker that was taken over does not know the transactions that the next owner has opened, and "not known" is taken for
-/// "aborted". So in a cluster that answer waits for a record without effect, which only the owner can commit.
+/// A broker whose shard was taken over does not know the transactions that the new owner has
+/// opened, and "unknown" is interpreted as "aborted". So in a cluster, that response waits for the
+/// commit of a no-op record, which only the current owner can commit.
 fn logged_decision(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> Option<Decision> {
     let last = stored(topic).map_or(0, |it| it.coordinator.last());
     if txn.number() > last && cx.engine.cluster.is_some() {
@@ -150,8 +159,8 @@ fn logged_decision(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) -> 
     stored(topic)?.coordinator.decision(txn)
 }
 
-/// The decision about a transaction, for a role that may know it; `Ok(None)` while it is open. One that is overdue is
-/// aborted first, so no timer that is late lets it commit.
+/// Returns the decision on a transaction for a role that may access it, or `Ok(None)` while it is
+/// open. An overdue transaction is aborted first, so that a late timer cannot let it commit.
 fn decision_of(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -261,7 +270,7 @@ fn decide(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, decision: De
     topic.respond_after_commit(cx, Response::Decided(txn));
 }
 
-/// The decision is committed, so the topics may hear of it.
+/// Starts notifying the transaction's topics, now that its decision is committed to the log.
 pub(crate) fn decided(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     let topics = active(topic, txn)
         .into_iter()
@@ -270,7 +279,8 @@ pub(crate) fn decided(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) 
     tell(topic, cx, txn);
 }
 
-/// The decision may be lost, and nobody is to hear of it before the next start.
+/// Fails the pending END_TXN requests because the decision could not be committed. The decision may
+/// be lost, so it must not be reported before the next restart.
 pub(crate) fn decision_failed(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     for responder in std::mem::take(&mut running(topic, txn).waiting) {
         cx.engine.answer(responder, Answer::Failed(BROKEN.into()));
@@ -283,7 +293,7 @@ fn answer_waiting(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     }
 }
 
-/// Tells the topics that are due.
+/// Sends the transaction's outcome to the topics whose notification is due.
 fn tell(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     let Some(decision) = active(topic, txn).and_then(|found| found.decision) else {
         return broken!("{txn} is told to its topics, and is not decided");
@@ -316,7 +326,7 @@ fn tell(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     }
     let rounds = &mut running(topic, txn).rounds;
     *rounds += 1;
-    // A shard that is out of service may stay so for long.
+    // Back off after repeated attempts: an unavailable shard may stay so for long.
     let pause = if *rounds <= SILENCE_MS / PATIENCE_MS {
         PATIENCE_MS
     } else {
@@ -325,7 +335,8 @@ fn tell(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     set_timer(topic, cx, txn, Some(cx.now.ms + pause));
 }
 
-/// A topic has answered. One that does not exist has nothing to end.
+/// Handles a topic's response to the outcome notification. A topic that does not exist counts as
+/// having confirmed.
 pub(super) fn told(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -333,7 +344,8 @@ pub(super) fn told(
     name: &str,
     answer: &Answer,
 ) {
-    // An answer to a repeated request, or to one of the shard's last owner, may find nothing to do.
+    // A response to a repeated request, or to a request from the shard's previous owner, may find
+    // nothing to do.
     let Some(untold) = live(topic)
         .running
         .get_mut(&txn)
@@ -359,7 +371,8 @@ fn complete(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     change(topic, cx, &Change::Done { txn });
 }
 
-/// The time-out of an open transaction, or the next look at one that is decided.
+/// Handles a transaction's timer: times out an open transaction, or retries the notifications of a
+/// decided one.
 pub(crate) fn on_timer(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId) {
     match active(topic, txn).map(|found| found.decision) {
         Some(None) => time_out(topic, cx, txn),
@@ -371,7 +384,8 @@ pub(crate) fn on_timer(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId)
     }
 }
 
-/// No answer of a topic reaches a shard that is moving, so nobody waits for one.
+/// Responds to all pending END_TXN requests before the shard moves, because the topics'
+/// confirmations cannot reach a moving shard.
 pub(crate) fn begin_drain(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let running = topic
         .transactions

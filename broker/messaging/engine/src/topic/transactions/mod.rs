@@ -1,11 +1,13 @@
-//! Transactions, as far as topics have a part in them: as participants, and as the homes of coordinators.
+//! The roles of topics in transactions: as participants, and as the storage of coordinators.
 //!
-//! 1. A session has the coordinator note a topic, and then has that topic join. Only then does the topic take SENDs and
-//!    ACKs of the transaction, and only until it is told the outcome.
+//! 1. A session registers a topic with the coordinator, and then has that topic join the
+//!    transaction. Only then does the topic accept the transaction's SENDs and ACKs, and only until
+//!    it is notified of the outcome.
 //! 2. The coordinator logs its decision. That is the commit point.
-//! 3. It tells each topic, again and again until that has logged it.
+//! 3. The coordinator notifies each topic, retrying until the topic has logged the outcome.
 //!
-//! A topic also asks the coordinator about transactions that stay open. That covers a join which has crossed the end.
+//! A topic also asks the coordinator about transactions that stay open. That covers a join that
+//! raced with the end of the transaction.
 
 pub(crate) mod coordinator;
 pub(crate) mod participant;
@@ -22,23 +24,25 @@ use crate::admin::transactions::{TransactionCounts, TransactionRequest};
 use crate::admin::{Answer, Caller, Responder};
 use crate::name::TopicName;
 
-/// What a topic knows of its transactions beside the log. It begins anew when the shard is loaded.
+/// A topic's in-memory transaction state, which is not in the log and is reset when the shard is
+/// loaded.
 #[derive(Default)]
 pub(crate) struct Live {
-    /// As a participant.
+    /// The counts of transactions in which the topic was a participant.
     pub(crate) counts: TransactionCounts,
     /// The transactions that were open at the last check; `None` if no check is planned.
     seen: Option<BTreeSet<TxnId>>,
-    /// As a coordinator.
+    /// The counts of transactions that the topic has coordinated.
     pub(crate) coordinated: TransactionCounts,
-    /// The number of the next transaction; 0 if a new block of numbers is due.
+    /// The number of the next transaction, or 0 if a new block of numbers must be reserved.
     next: u64,
     running: BTreeMap<TxnId, coordinator::Running>,
-    /// Only a coordinator has them.
+    /// The resource usage of each role. Only a coordinator has this.
     roles: Option<Box<shares::Roles>>,
-    /// All that is stored but a coordinator's running transactions, which their roles pay for.
+    /// Memory charge for stored transaction state. A coordinator's running transactions are charged
+    /// to their roles instead.
     charge: Option<Charge>,
-    /// For metrics and diagnoses.
+    /// Measurements for metrics and diagnosis.
     measures: report::Measures,
 }
 
@@ -58,8 +62,9 @@ fn change(topic: &mut Topic, cx: &mut TopicContext<'_>, change: &Change) {
     recharge(topic, &cx.engine.account);
 }
 
-/// Who pays for a topic's part in transactions. It is not the tenant itself: when that has filled the memory, its
-/// consumers must still be able to acknowledge in small transactions.
+/// Returns the memory account owner for a topic's transaction state. This is separate from the
+/// tenant, so that consumers can still acknowledge in small transactions when the tenant has filled
+/// its memory.
 fn payer(topic: &Topic) -> Owner {
     let charge = topic
         .transactions
@@ -69,7 +74,7 @@ fn payer(topic: &Topic) -> Owner {
     charge.map_or_else(named, Charge::owner)
 }
 
-/// Brings the charge up to date with the stored state.
+/// Updates the memory charge to match the stored transaction state.
 pub(crate) fn recharge(topic: &mut Topic, account: &Account) {
     let Some(stored) = stored(topic) else {
         return;
@@ -99,7 +104,7 @@ fn ask(
     cx.engine.ask_topic(to, request, caller);
 }
 
-/// Handles a request.
+/// Handles a transaction request addressed to this topic, as a coordinator or as a participant.
 pub(crate) fn handle(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -148,11 +153,13 @@ pub(crate) fn handle(
             return cx.engine.answer(responder, answer);
         }
     };
-    // Also an answer that changes nothing: what it reports may not be committed yet.
+    // Wait for the commit even if the request changed nothing, because the reported state may not
+    // be committed yet.
     topic.answer_after_commit(cx, responder, answer);
 }
 
-/// Another topic has answered: a `participant` that was told the outcome, or else the coordinator that was asked for it.
+/// Handles another topic's response: from a `participant` that was notified of the outcome, or else
+/// from the coordinator that was asked for it.
 pub(crate) fn answered(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -166,7 +173,8 @@ pub(crate) fn answered(
     }
 }
 
-/// Sets the timers of a topic that was loaded, and continues what was decided. No client has to be there for it.
+/// Sets the transaction timers of a topic that was just loaded, and resumes completing decided
+/// transactions. No client needs to be connected.
 pub(crate) fn resume(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     if stored(topic).is_some() {
         recharge(topic, &cx.engine.account);
@@ -180,7 +188,8 @@ pub(crate) fn is_in_use(topic: &Topic) -> bool {
     is_coordinator(topic) || stored(topic).is_some_and(|it| !it.participant.open().is_empty())
 }
 
-/// Whether the topic has the outcomes of transactions.
+/// Returns whether the topic has served as a transaction coordinator, and so stores transaction
+/// outcomes.
 pub(crate) fn is_coordinator(topic: &Topic) -> bool {
     stored(topic).is_some_and(|it| it.coordinator.last() > 0)
 }

@@ -1,4 +1,5 @@
-//! A topic in a transaction: joining, entries, acknowledgments, and the end.
+//! A topic as a transaction participant: joining, storing entries and acknowledgments, and applying
+//! the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,11 +26,13 @@ use crate::topic::{Topic, TopicContext};
 
 /// Transactions that may be open on a topic.
 const OPEN_MAX: usize = 10_000;
-/// Ranges of open entries that a topic may have. Aborted ones count too while checkpoints have to list them one by one.
+/// Maximum number of entry ranges in open transactions per topic. Aborted ranges count too if the
+/// storage format makes checkpoints list them individually.
 const RANGES_MAX: usize = 1_048_576;
-/// Time between two looks at the open transactions, milliseconds. The coordinator is asked about one that is seen twice.
+/// Interval between checks of the open transactions, in milliseconds. The coordinator is asked
+/// about a transaction that is open in two consecutive checks.
 const CHECK_MS: u64 = 30_000;
-/// What rounding two clocks to milliseconds can add to their difference.
+/// Maximum error in the difference of two clocks that are rounded to milliseconds.
 const ROUNDING_MS: u64 = 2;
 
 const NOT_OPEN: Refusal = (
@@ -53,7 +56,8 @@ fn part(topic: &Topic) -> Option<&Participant> {
     stored(topic).map(|it| &it.participant)
 }
 
-/// Whether an open transaction has entries here, confirmed or not.
+/// Returns whether an open transaction has entries in this topic, whether or not they are persisted
+/// yet.
 pub(crate) fn has_open_entries(topic: &Topic) -> bool {
     part(topic).is_some_and(|part| part.first_open().is_some())
 }
@@ -75,7 +79,7 @@ fn admit(topic: &Topic, cx: &TopicContext<'_>, bytes: usize) -> Result<(), Refus
     admitted.map_err(|_| NO_MEMORY)
 }
 
-/// Whether the topic may have one more range of entries.
+/// Checks that the topic may have one more range of transactional entries.
 fn admit_range(topic: &Topic, cx: &TopicContext<'_>) -> Result<(), Refusal> {
     let counted = match cx.commits.log.format().allows(Feature::Bitmaps) {
         false => Participant::ranges,
@@ -123,16 +127,19 @@ pub(super) fn join(
     Answer::Done
 }
 
-/// The last transaction that a producer has sent in.
+/// The last transaction in which a producer has sent messages.
 ///
-/// The Go client goes on naming it in all its later batches, and never puts an id into the metadata. Only its time tells
-/// such a plain batch from a late one of an aborted transaction.
+/// The Go client keeps naming that transaction in all later SENDs, and never puts a transaction id
+/// into the message metadata. Only the batch's time distinguishes such a non-transactional batch
+/// from a late batch of an aborted transaction.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct LastTransaction {
     txn: TxnId,
-    /// The broker's clock less the producer's, and the least delay of a SEND, milliseconds.
+    /// The broker's clock minus the producer's clock, plus the smallest observed delay of a SEND,
+    /// in milliseconds.
     ahead_ms: i64,
-    /// A batch is plain if it was begun at this time of the producer's clock or later.
+    /// A batch counts as non-transactional if it was started at or after this time on the
+    /// producer's clock.
     plain_from_ms: u64,
 }
 
@@ -148,7 +155,8 @@ impl LastTransaction {
     }
 }
 
-/// The transaction that a SEND belongs to, given the one that it names.
+/// Returns the transaction that a SEND really belongs to, if any, given the transaction that it
+/// names.
 #[cold]
 pub(crate) fn of_send(
     topic: &mut Topic,
@@ -186,7 +194,8 @@ pub(crate) fn of_send(
         }
         return admit_range(topic, cx).map(|()| Some(txn));
     }
-    // A producer that has connected again is not known by its clock.
+    // The clock offset of a reconnected producer is unknown, so check instead whether its client
+    // has ended the transaction.
     let was_ended = || part(topic).is_some_and(|it| it.was_ended_by_client(txn));
     if !begun_ms.is_some_and(|at| last.map_or_else(was_ended, |last| at >= last.plain_from_ms)) {
         return Err(NOT_OPEN);
@@ -202,7 +211,7 @@ pub(crate) fn of_send(
     Ok(None)
 }
 
-/// Has the entry that `append` stores belong to a transaction.
+/// Runs `append`, and records the entry that it stores as part of a transaction.
 #[cold]
 pub(crate) fn with_entry<T>(
     topic: &mut Topic,
@@ -223,7 +232,7 @@ pub(crate) fn with_entry<T>(
     append(topic, cx).inspect_err(|_| change(topic, cx, &Change::Unsent { txn }))
 }
 
-/// ACK in a transaction. All its ids are reserved, or none.
+/// Handles a transactional ACK. Either all of its message ids are reserved, or none.
 pub(crate) fn ack(
     topic: &mut Topic,
     cx: &mut TopicContext<'_>,
@@ -268,7 +277,8 @@ pub(super) fn finish(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, d
         .iter(roles::any)
         .filter_map(|(key, sub)| Some((key, held.remove(&sub.reserver?)?)));
     let held: Vec<_> = subs.collect();
-    // Before the end: a crash in between leaves the transaction open, and it is told the outcome again.
+    // Apply the acks before logging the end: a crash in between leaves the transaction open, and
+    // the coordinator sends the outcome again.
     for (key, held) in held.iter().filter(|_| decision == Decision::Committed) {
         let consumption = Consumption::begin(topic, cx, *key, held.is_cumulative());
         let (subs, mut log) = topic.subscriptions(cx.commits);
@@ -312,7 +322,8 @@ pub(super) fn plan_check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     }
 }
 
-/// Asks about the transactions that were open at the last check too.
+/// Asks the coordinators for the outcome of transactions that were already open at the previous
+/// check.
 pub(crate) fn check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
     let open: BTreeSet<_> = part(topic)
         .into_iter()
@@ -336,7 +347,8 @@ pub(crate) fn check(topic: &mut Topic, cx: &mut TopicContext<'_>) {
         .for_each(|seen| seen.clone_from(&open));
 }
 
-/// The coordinator has answered. After a failure the next check asks again.
+/// Handles the coordinator's response to a query for a transaction's outcome. After a failure, the
+/// next check asks again.
 pub(super) fn learn(topic: &mut Topic, cx: &mut TopicContext<'_>, txn: TxnId, answer: &Answer) {
     match answer {
         Answer::Transaction(TransactionAnswer::Outcome(decision)) => {

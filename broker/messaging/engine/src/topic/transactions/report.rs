@@ -1,4 +1,5 @@
-//! What statistics, metrics and diagnoses say about transactions. None of it decides anything.
+//! Reports on transactions for statistics, metrics and diagnosis. Nothing here affects how
+//! transactions are handled.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +19,18 @@ use crate::subscription::Subscription;
 use crate::time::Now;
 use crate::topic::Topic;
 
-/// A transaction that holds a topic for this long has stopped it, milliseconds: the Java client's default time-out.
+/// Duration in milliseconds after which an open transaction is reported as having stopped its
+/// topic; the Java client's default timeout.
 const STOPS_MS: u64 = 60_000;
 
-/// What is measured of a topic's transactions since its shard was loaded.
+/// Measurements of a topic's transactions since its shard was loaded.
 #[derive(Default)]
 pub(super) struct Measures {
     records: u64,
-    /// Only a coordinator has them.
+    /// A histogram of transaction durations. Only a coordinator has one.
     durations: Option<Box<ClassMeter<{ DURATIONS_MS.len() + 1 }>>>,
-    /// When the open transactions have joined, milliseconds since 1970.
+    /// The time at which each open transaction joined the topic, in milliseconds since the Unix
+    /// epoch.
     joined_ms: BTreeMap<TxnId, u64>,
     subscriptions: BTreeMap<CursorId, TransactionTally>,
 }
@@ -48,7 +51,7 @@ impl Measures {
     }
 }
 
-/// A transaction that has acknowledged on `subs` has ended on the topic.
+/// Records the outcome of a transaction that had acknowledged messages on the subscriptions `subs`.
 pub(super) fn finished(
     topic: &mut Topic,
     txn: TxnId,
@@ -72,7 +75,7 @@ pub(super) fn finished(
     }
 }
 
-/// Begins to count anew, as an unload does. A coordinator goes on counting.
+/// Resets the topic's participant counters, as an unload does. A coordinator's counters are kept.
 pub(crate) fn reset(topic: &mut Topic) {
     if let Some(live) = &mut topic.transactions {
         live.counts = TransactionCounts::default();
@@ -80,7 +83,8 @@ pub(crate) fn reset(topic: &mut Topic) {
     }
 }
 
-/// The transactions that the topic takes part in; `None` if it never was in one.
+/// Returns the counts of transactions in which the topic takes part, or `None` if it never took
+/// part in one.
 pub(crate) fn of_topic(topic: &Topic) -> Option<TransactionTally> {
     let open = stored(topic)?.participant.open().len() as u64;
     let counts = topic.transactions.as_ref().map(|live| live.counts);
@@ -92,13 +96,14 @@ pub(crate) fn of_topic(topic: &Topic) -> Option<TransactionTally> {
     })
 }
 
-/// The transactions that have acknowledged on a subscription and ended; `None` if there are none.
+/// Returns the counts of finished transactions that acknowledged messages on a subscription, or
+/// `None` if there are none.
 pub(crate) fn of_subscription(topic: &Topic, key: SubscriptionKey) -> Option<TransactionTally> {
     let tallies = &topic.transactions.as_ref()?.measures.subscriptions;
     tallies.get(&topic.subs[key].cursor?).copied()
 }
 
-/// `None` unless the topic is a coordinator's.
+/// Returns the coordinator's metrics, or `None` if the topic is not a transaction coordinator.
 pub(crate) fn of_coordinator(topic: &mut Topic, now: Now) -> Option<Box<CoordinatorMetrics>> {
     let coordinator = stored(topic).map(|it| &it.coordinator);
     let active = coordinator.filter(|it| it.last() > 0)?.active();
@@ -141,13 +146,14 @@ fn wait(
     Some(Wait::new(cause, severity, since_ms))
 }
 
-/// The open transaction in front of which all consumers of the topic stop.
+/// Returns a diagnosis for the open transaction that blocks all consumers of the topic, if any.
 pub(crate) fn topic_wait(topic: &Topic, now: Now) -> Option<Wait> {
     let (first, txn) = stored(topic)?.participant.first_open()?;
     wait(topic, txn, Cause::OpenTransaction, first, now)
 }
 
-/// The open transaction that has acknowledged the first entry of a subscription's backlog.
+/// Returns a diagnosis for the open transaction that has acknowledged the first entry of a
+/// subscription's backlog, if any.
 pub(crate) fn ack_wait(topic: &Topic, sub: &Subscription, now: Now) -> Option<Wait> {
     let part = &stored(topic)?.participant;
     let acks = sub.acks(&topic.state);
@@ -163,7 +169,7 @@ fn reserver(
     at: Position,
     index: Option<u32>,
 ) -> Option<TxnId> {
-    // A set bit is a message that is left out. The size of the batch is 0 if it is unknown.
+    // A set bit is a message that the ack does not cover. The batch size is 0 if it is unknown.
     let takes = |ack_set: &[i64], size: u32| {
         index.is_none_or(|index| {
             let word = ack_set.get(index as usize / 64).copied().unwrap_or(0);

@@ -1,28 +1,32 @@
-//! What each role holds of a coordinator. It follows from the stored transactions, so it outlasts starts and moves.
+//! Tracks each role's share of a transaction coordinator's resources. The shares are derived from
+//! the stored transactions, so they survive restarts and shard moves.
 
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
 use crate::admin::Answer;
 
-/// Topics of all transactions of a coordinator that are not done. Beyond that only roles with few get more.
+/// Limit on the total number of topics in a coordinator's unfinished transactions. Beyond it, only
+/// roles that use few topics may add more.
 const ALL_TOPICS_MAX: u64 = 262_144;
-/// A name counts as one topic for each so many bytes. The unit grows with a broker that is larger than the smallest.
+/// A topic counts once for every this many bytes of its name. The unit is larger on brokers with
+/// more than the minimum memory.
 const NAME_UNIT: u64 = 64;
-/// On top of each bound, this part of it is kept for roles that hold little.
+/// An extra `1 / RESERVE_DIVISOR` of each limit is reserved for roles that use little.
 const RESERVE_DIVISOR: u64 = 4;
-/// Bytes of a transaction in the log's state, beside it, and among the timers.
+/// Approximate bytes per transaction: its stored state, its in-memory state and its timer.
 const TRANSACTION_BYTES: u64 = 640;
-/// Bytes of a topic besides its name, with the request that will tell it the outcome: an end is never refused.
+/// Approximate bytes per topic of a transaction, excluding the name. Includes the request that will
+/// notify the topic of the outcome, because END_TXN is never rejected.
 const TOPIC_BYTES: u64 = 320;
 
-/// What one transaction holds.
+/// The memory and the number of topics that one transaction uses.
 #[derive(Default)]
 pub(super) struct Holding {
     charge: Charge,
     topics: u64,
 }
 
-/// What a transaction needs for some topics.
+/// The resources that a transaction needs for a set of topics.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Topics {
     count: u64,
@@ -54,7 +58,7 @@ impl Default for Roles {
     }
 }
 
-/// The answer to a lack of memory is one after which clients try again.
+/// Checks that `owner` may use `bytes` more for transactions. The error is one that clients retry.
 pub(super) fn admit(account: &Account, owner: Owner, bytes: u64) -> Result<(), Answer> {
     let admitted = account.admit(Kind::Transactions, owner, bytes);
     admitted.map_err(|shortage| Answer::Crowded(shortage.to_string()))
