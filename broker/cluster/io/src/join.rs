@@ -1,4 +1,4 @@
-//! Finds the cluster that the settings name, or makes it.
+//! Finds or creates the cluster that the settings name.
 
 use std::sync::Once;
 use std::time::{Duration, Instant};
@@ -15,21 +15,22 @@ use vela_object_store_io::Report;
 use crate::MetadataStore;
 use crate::store::{Store, journal_bucket_url};
 
-/// The pause between two attempts to reach etcd and the buckets at a start.
+/// Delay between attempts to reach the metadata store and the buckets at startup.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The two buckets of a cluster, which may be the same. A database is neither: journals in the storage point to it.
+/// The storage bucket and the journal bucket of a cluster, which may be the same. A journal
+/// database is not included: the journals in the storage bucket refer to it.
 pub(crate) struct Buckets {
-    /// Has the shards' files.
+    /// The bucket that stores the shards' files.
     pub(crate) storage: Client<Store>,
-    /// Has the journals.
+    /// The bucket that stores the journals.
     pub(crate) journal: Client<Store>,
-    /// The URL of the journals; empty if it is that of the storage.
+    /// The URL of the journal bucket, or empty if the journals are in the storage bucket.
     pub(crate) journal_url: String,
 }
 
 impl Buckets {
-    /// Clients for the runtime of this thread.
+    /// Creates the bucket clients for the current thread's runtime.
     pub(crate) fn open(settings: &Settings) -> Result<Self, Error> {
         let (storage, journal_url) = (Store::connect(settings)?, journal_bucket_url(settings)?);
         let journal = Client(storage.0.open(&journal_url)?);
@@ -50,7 +51,8 @@ where
     Ok(bytes.expose())
 }
 
-/// What a new cluster with these settings, buckets and first keys of metadata is made with.
+/// Returns the parameters for creating a new cluster with these settings, buckets and initial
+/// metadata.
 pub(crate) fn founding(
     settings: &Settings,
     buckets: &Buckets,
@@ -71,8 +73,10 @@ pub(crate) fn founding(
     Ok(Founding { record, metadata })
 }
 
-/// Tests what a detour to the bucket of `journalUrl` relies on. The deciding fence is in the storage. And rows have the
-/// names of the journal's objects, so deleting them through an alias of the storage would delete the journal.
+/// Verifies that the `journalUrl` bucket can serve as the journal's fast store (detour). The
+/// storage bucket must support fencing, because the authoritative fence is stored there. The two
+/// URLs must also not be aliases: objects in the fast store have the same names as journal objects,
+/// so deleting them through an alias would delete the journal.
 async fn test_detour(buckets: &Buckets) -> Result<(), Error> {
     let (storage, journal) = (&buckets.storage, &buckets.journal);
     let nonce = u64::from_le_bytes(random()?);
@@ -91,11 +95,12 @@ async fn test_detour(buckets: &Buckets) -> Result<(), Error> {
     }
 }
 
-/// Tests the store of the journals, and returns the record of the cluster, with what counts the requests to its buckets.
-/// A new cluster gets `metadata`. Servers that do not answer are tried again while `waits` holds of the time so far.
+/// Tests the journal store, and returns the cluster record and the `Report` that counts bucket
+/// requests. A new cluster is initialized with `metadata`. Unavailable servers are retried while
+/// `waits` returns true for the elapsed time.
 ///
 /// # Errors
-/// A text for the operator.
+/// Returns a message for the operator.
 pub fn read_cluster(
     settings: &Settings,
     metadata: Vec<(String, Bytes)>,

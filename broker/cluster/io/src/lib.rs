@@ -1,7 +1,8 @@
-//! Carries out what `vela-cluster` decides: the threads of a broker that talk to the metadata store and to the buckets.
+//! The I/O layer for `vela-cluster`: the broker threads that access the metadata store and the
+//! buckets.
 //!
-//! One thread runs the node itself, so the journal and the lease wait for no computing. One reads the shards' files, and
-//! one uploads, sorts and merges.
+//! One thread runs only the cluster node, so journal writes and lease renewals never wait for
+//! CPU-heavy work. Separate threads read the shards' files, and upload, sort and merge them.
 //!
 //! This crate is internal: any release may change its API.
 

@@ -7,20 +7,21 @@ use vela_postgres::Metadata;
 use crate::EtcdClient;
 use crate::store::locate;
 
-/// It connects when it is first used, which must be in a runtime of tokio.
+/// A client for the configured metadata store. It connects on first use, which must happen within a
+/// Tokio runtime.
 #[derive(Debug)]
 pub enum MetadataStore {
-    /// `etcd:`
+    /// etcd, selected by an `etcd:` URL.
     Etcd(Box<EtcdClient>),
-    /// `postgres://`
+    /// PostgreSQL, selected by a `postgres://` URL.
     Postgres(Box<Metadata>),
 }
 
 impl MetadataStore {
-    /// Makes no request.
+    /// Creates the client without connecting.
     ///
     /// # Errors
-    /// A text for the operator that names the setting to correct.
+    /// Returns a message for the operator that names the setting to correct.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         let Some(url) = settings.metadata_store_url.database() else {
             return Ok(Self::Etcd(EtcdClient::new(settings)?.into()));
@@ -31,7 +32,8 @@ impl MetadataStore {
         ))
     }
 
-    /// Returns when the keys of brokers that died long ago are gone. etcd sees to that itself.
+    /// Expires overdue leases, and returns once the keys of long-dead brokers are deleted. etcd
+    /// does this automatically.
     pub(crate) async fn end_overdue_leases(&self) -> Result<(), StoreError> {
         match self {
             Self::Etcd(_) => Ok(()),
@@ -40,7 +42,8 @@ impl MetadataStore {
     }
 }
 
-/// The same request to either kind. It is boxed, since it is nested in many futures.
+/// Forwards a request to either kind of metadata store. The future is boxed because it is nested in
+/// many other futures.
 macro_rules! ask {
     ($store:ident.$($request:tt)*) => {
         match $store {

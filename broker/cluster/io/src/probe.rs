@@ -1,7 +1,9 @@
-//! Notices that another broker's address works, and that its process has ended, seconds before its lease does.
+//! Probes other brokers with TCP connections, to verify their addresses and to detect a dead
+//! process seconds before its lease expires.
 //!
-//! Clients double their pause after each refused connection, so a lookup that names a dead broker makes the outage
-//! longer. So one refusal makes lookups wait, and the second is reported to the node.
+//! Clients double their backoff after each refused connection, so a lookup that returns a dead
+//! broker prolongs the outage. The first refused probe therefore makes lookups wait, and the second
+//! is reported to the cluster node.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,41 +16,43 @@ use tokio::time::{Instant, timeout};
 use vela_cluster::BrokerId;
 use vela_net::Dialer;
 
-/// The pause before a broker that gave no connection is tried again.
+/// Delay before retrying a broker after a failed connection attempt.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The pause after a connection has ended.
+/// Delay before reconnecting after a connection has closed.
 const RECONNECT: Duration = Duration::from_millis(5);
-/// The pause after the first refusal.
+/// Delay before the second attempt, after the first refused connection.
 const SECOND_TRY: Duration = Duration::from_millis(50);
-/// A connection that ends sooner than this twice in a row is followed by the longer pause.
+/// Connections that repeatedly close sooner than this are followed by the longer delay, `PAUSE`.
 const SHORT: Duration = Duration::from_secs(1);
-/// Connecting begins anew after this time, because the name may have another address by then.
+/// Timeout after which a connection attempt restarts, because the host name may resolve to another
+/// address by then.
 const CONNECT_LIMIT: Duration = Duration::from_secs(5);
-/// A broker that was never reached is logged after this time.
+/// A warning is logged if a broker has never been reached within this time.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// What a broker's port does with connections.
+/// The result of probing another broker's port with TCP connections.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Reach {
-    /// It takes them, is silent, or has never taken one.
+    /// The port accepts connections, does not respond, or has never accepted a connection.
     Unsuspected,
-    /// It has refused the last one.
+    /// The port refused the last connection.
     Suspect,
-    /// It has refused two in a row.
+    /// The port refused two connections in a row.
     Refusing,
 }
 
 type Report = Arc<dyn Fn(BrokerId, Reach) + Send + Sync>;
 
-/// One silent connection to the web port of each other broker.
+/// Keeps one idle connection to the web port of each other broker, to detect when its process
+/// exits.
 pub struct Probes {
     report: Report,
-    /// Each with whether it has ever answered a call.
+    /// The probe task of each broker, and whether that broker has ever responded to a call.
     tasks: RefCell<BTreeMap<BrokerId, (AbortHandle, bool)>>,
 }
 
 impl Probes {
-    /// `report` is told of each change.
+    /// Creates the prober. `report` is called whenever a broker's reachability changes.
     pub fn new(report: impl Fn(BrokerId, Reach) + Send + Sync + 'static) -> Self {
         Self {
             report: Arc::new(report),
@@ -56,7 +60,8 @@ impl Probes {
         }
     }
 
-    /// Watches exactly these brokers, each at its `HOST:PORT`. To be called on the node's thread.
+    /// Sets the brokers to probe, each with its `HOST:PORT`. Must be called on the cluster node's
+    /// thread.
     pub fn watch(&self, brokers: BTreeMap<BrokerId, String>) {
         let mut tasks = self.tasks.borrow_mut();
         tasks
@@ -72,20 +77,22 @@ impl Probes {
         }
     }
 
-    /// A broker has answered a call. It may have left since.
+    /// Records that a broker has responded to a call. The broker may have left the cluster since.
     pub fn note_called(&self, id: BrokerId) {
         if let Some((_, has_answered)) = self.tasks.borrow_mut().get_mut(&id) {
             *has_answered = true;
         }
     }
 
-    /// Whether a watched broker has ever answered a call. A connection proves less: the certificate may be wrong, or a proxy accepts it.
+    /// Returns whether a probed broker has ever responded to a call. A TCP connection alone proves
+    /// less: the certificate may be wrong, or a proxy may have accepted the connection.
     pub fn has_reached(&self, id: BrokerId) -> bool {
         self.tasks.borrow().get(&id).is_some_and(|it| it.1)
     }
 }
 
-/// Only a port that has taken a connection and now refuses one is suspect. A firewall must not stop lookups.
+/// Probes one broker in a loop. A broker is suspect only if its port accepted a connection before
+/// and now refuses connections, because a firewall must not block lookups.
 async fn probe(id: BrokerId, address: String, report: Report) {
     let parts = address.rsplit_once(':');
     let Some(mut dialer) =
@@ -123,7 +130,8 @@ async fn probe(id: BrokerId, address: String, report: Report) {
         if let Ok(stream) = connected {
             was_open = true;
             warn_at = None;
-            // The server sends nothing unasked, so this returns when the connection ends, however it does.
+            // The server never sends unsolicited data, so `peek` returns only when the connection
+            // closes or fails.
             drop(stream.peek(&mut [0]).await);
         }
         short = if began.elapsed() < SHORT {

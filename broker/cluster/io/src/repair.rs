@@ -9,26 +9,27 @@ use vela_object_store::{Bucket, Client, Error};
 
 use crate::{Buckets, MetadataStore, Store};
 
-/// What a command does with the stores.
+/// Whether a command only checks the cluster's stores or also repairs them.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Purpose {
-    /// It changes no journal, so it may read those in a database that cannot commit.
+    /// A check changes no journal, so it may read journals from a database that cannot commit
+    /// writes.
     Check,
-    /// It acts on what it reads.
+    /// A repair modifies the stores based on the data that it reads.
     Repair,
 }
 
-/// Does `work` with the stores that the settings name. The cluster knows where its journals are, so
-/// `journalUrl` only gives access.
+/// Runs `work` with the stores that the settings name. The cluster itself records where its
+/// journals are, so `journalUrl` only provides access to them.
 ///
 /// # Errors
-/// If the stores cannot be used, or `journalUrl` is not the cluster's.
+/// Fails if the stores cannot be used, or if `journalUrl` does not match the cluster's.
 pub fn with_access<T>(
     settings: &Settings,
     purpose: Purpose,
     work: impl AsyncFnOnce(&Access<Store, MetadataStore>) -> T,
 ) -> Result<T, Error> {
-    // No client connects to this command.
+    // No client connects to this command, so the advertised address is a placeholder.
     let settings = Settings {
         advertised_address: Some("localhost".into()),
         ..settings.clone()
@@ -63,10 +64,10 @@ pub fn with_access<T>(
     })
 }
 
-/// Checks a restore point, with only the bucket.
+/// Checks a restore point, using only the bucket.
 ///
 /// # Errors
-/// As [`check_point`].
+/// Fails like [`check_point`].
 pub fn check_restore_point(
     settings: &Settings,
     at: Option<u64>,

@@ -1,4 +1,4 @@
-//! Runs a restore in place against etcd and the buckets that the settings name.
+//! Runs an in-place restore against the configured metadata store and buckets.
 
 use vela_cluster::files::Files;
 use vela_cluster::format::ClusterRecord;
@@ -10,19 +10,20 @@ use vela_object_store::Error;
 use crate::snapshot::Snapshot;
 use crate::{Buckets, MetadataStore, founding};
 
-/// Whether `storageUrl` is the prefix of a cluster, and not that of a single broker's backup.
+/// Returns whether `storageUrl` is the prefix of a cluster rather than of a single broker's backup.
 ///
 /// # Errors
-/// If the bucket cannot be reached.
+/// Fails if the bucket cannot be reached.
 pub fn is_cluster_prefix(settings: &Settings) -> Result<bool, Error> {
     let storage = vela_object_store_io::connect(settings)?;
     vela_object_store_io::run(restore::is_cluster(&storage))
 }
 
-/// Fills etcd from the bucket. Of `request`, only `name_key`, `force` and `salvage` count.
+/// Restores the metadata store from the bucket. Only the fields `name_key`, `force` and `salvage`
+/// of `request` are used.
 ///
 /// # Errors
-/// As [`restore::restore`].
+/// Fails like [`restore::restore`].
 pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error> {
     let settings = &of_command(settings);
     vela_object_store_io::run(async {
@@ -36,10 +37,11 @@ pub fn restore(settings: &Settings, request: Request) -> Result<Restored, Error>
     })
 }
 
-/// The read-only checks of [`restore()`]. Returns how many keys of the metadata store it would replace.
+/// Runs the read-only checks of [`restore()`]. Returns the number of keys in the metadata store
+/// that the restore would replace.
 ///
 /// # Errors
-/// As [`restore::restore`].
+/// Fails like [`restore::restore`].
 pub fn check_restore(settings: &Settings, request: Request) -> Result<usize, Error> {
     let settings = &of_command(settings);
     vela_object_store_io::run(async {
@@ -57,7 +59,7 @@ pub fn check_restore(settings: &Settings, request: Request) -> Result<usize, Err
 }
 
 fn of_command(settings: &Settings) -> Settings {
-    // No client connects to this command.
+    // No client connects to this command, so the advertised address is a placeholder.
     Settings {
         advertised_address: Some("localhost".into()),
         ..settings.clone()

@@ -1,4 +1,5 @@
-//! Changes the cluster's record of the settings: before a broker joins, and for `vela allow-settings`.
+//! Updates the settings record in the cluster's metadata store, before a broker joins and for
+//! `vela allow-settings`.
 
 use std::time::{Duration, Instant};
 
@@ -11,18 +12,20 @@ use vela_object_store::Error;
 
 use crate::MetadataStore;
 
-/// The pause before etcd is asked again.
+/// Delay before retrying a request to the metadata store.
 const PAUSE: Duration = Duration::from_millis(500);
-/// For so long a command asks again.
+/// How long a CLI command keeps retrying an unavailable metadata store.
 const COMMAND_WAIT: Duration = Duration::from_secs(5);
 
-/// Gets the stored record and the dynamic overrides. Returns the record to store, if any.
+/// A callback that takes the stored settings record and the dynamic overrides, and returns the
+/// record to store, if any.
 type Decide<'a> = &'a dyn Fn(Option<&[u8]>, &Values) -> Result<Option<Vec<u8>>, String>;
 
-/// Carries out [`Record::admit`]. If etcd does not answer, it is tried again while `waits` holds of the time so far.
+/// Applies [`Record::admit`] to the stored settings record. An unavailable metadata store is
+/// retried while `waits` returns true for the elapsed time.
 ///
 /// # Errors
-/// A text for the operator.
+/// Returns a message for the operator.
 pub fn admit(
     settings: &Settings,
     profile: &Profile,
@@ -33,20 +36,20 @@ pub fn admit(
     })
 }
 
-/// Carries out [`Allowance::apply`].
+/// Applies [`Allowance::apply`] to the stored settings record.
 ///
 /// # Errors
-/// A text for the operator.
+/// Returns a message for the operator.
 pub fn allow(settings: &Settings, allowance: &Allowance, wall_ms: u64) -> Result<(), String> {
     change(settings, &|so_far| so_far < COMMAND_WAIT, &|stored, _| {
         allowance.apply(stored, wall_ms).map(Some)
     })
 }
 
-/// The read-only checks of [`allow`].
+/// Runs the read-only checks of [`allow`].
 ///
 /// # Errors
-/// A text for the operator.
+/// Returns a message for the operator.
 pub fn check_allowance(
     settings: &Settings,
     allowance: &Allowance,
@@ -90,7 +93,7 @@ async fn attempt(
         let text = String::from_utf8_lossy(&entry.value?).into_owned();
         Some((entry.key.strip_prefix(&prefix)?.to_owned(), text))
     };
-    // A further round follows only if another broker has changed the record meanwhile.
+    // The compare-and-set loop repeats only if another broker has changed the record concurrently.
     loop {
         let ((overrides, _), (found, _)) = (etcd.read(&prefix).await?, etcd.read(&key).await?);
         let overrides = overrides.into_iter().filter_map(setting).collect();

@@ -8,17 +8,17 @@ use vela_object_store::Error;
 
 use crate::MetadataStore;
 
-/// Answers reads, and refuses every change.
+/// A read-only, in-memory copy of the metadata store, which rejects every write.
 pub(crate) struct Snapshot {
     pub(crate) entries: Vec<Entry>,
     revision: u64,
     has_refused: Cell<bool>,
-    /// `initialize` does nothing instead of failing.
+    /// If set, `initialize` does nothing instead of failing.
     pub(crate) skips_initialize: bool,
 }
 
 impl Snapshot {
-    /// A database without tables counts as empty.
+    /// Copies all keys of the metadata store. A database without tables counts as empty.
     pub(crate) async fn take(settings: &Settings) -> Result<Self, Error> {
         let store = MetadataStore::new(settings).map_err(Error::Refused)?;
         let (entries, revision) = match store.read("").await {
@@ -33,7 +33,8 @@ impl Snapshot {
         })
     }
 
-    /// A procedure that has reached its first change of the snapshot has passed its checks.
+    /// Converts the outcome of a dry run. An operation that failed at its first write to the
+    /// snapshot has passed all its checks, so that failure becomes `Ok`.
     pub(crate) fn until_first_change<T>(&self, outcome: Result<T, Error>) -> Result<(), Error> {
         match outcome {
             Err(Error::Refused(_)) if self.has_refused.get() => Ok(()),

@@ -1,4 +1,5 @@
-//! A bucket or a database, and the way from one to the others that a cluster's records name.
+//! A common handle for a bucket or a PostgreSQL database, which can also open the other stores that
+//! a cluster's records name.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -12,7 +13,7 @@ use vela_object_store::{Bucket, Client, Clock, Error, Status};
 use vela_object_store_io::{Objects, Report};
 use vela_postgres::{Database, Location};
 
-/// A store of a cluster, for the runtime of one thread.
+/// A bucket or database of a cluster, bound to the runtime of one thread.
 pub struct Store {
     kind: Kind,
     shared: Rc<Shared>,
@@ -23,7 +24,7 @@ enum Kind {
     Database(Rc<Database>),
 }
 
-/// What the stores have in common that were opened from each other.
+/// State shared by a store and all stores that were opened through it.
 struct Shared {
     settings: Settings,
     /// The databases of `journalUrl` and `metadataStoreUrl`, with their passwords.
@@ -33,9 +34,10 @@ struct Shared {
     only_inspects: Cell<bool>,
     creates_tables: Cell<bool>,
     report: Report,
-    /// Kept, since a new client of a bucket takes milliseconds to read certificates.
+    /// The storage bucket's client. It is reused because creating a client takes milliseconds to
+    /// read certificates.
     storage: Rc<Objects>,
-    /// Those that are open, by URL. Their users share the connections.
+    /// The open databases by URL, so that all users of a database share its connections.
     databases: RefCell<BTreeMap<String, Weak<Database>>>,
 }
 
@@ -44,7 +46,8 @@ pub(crate) fn locate(setting: &str, url: &str) -> Result<Location, Error> {
         .map_err(|cause| Error::Refused(format!("{setting} cannot be used: {cause}")))
 }
 
-/// The recorded form of `journalUrl` if it is a bucket other than `storageUrl`, and else nothing.
+/// Returns `journalUrl` in its recorded form if it is a bucket other than `storageUrl`, and an
+/// empty string otherwise.
 pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
     let url = |text| {
         vela_object_store_io::connect_journal(settings, text).map(|it| it.0.report().status().url)
@@ -59,12 +62,12 @@ pub(crate) fn journal_bucket_url(settings: &Settings) -> Result<String, Error> {
 }
 
 impl Store {
-    /// The bucket of `storageUrl`.
+    /// Opens the bucket of `storageUrl`.
     pub(crate) fn connect(settings: &Settings) -> Result<Client<Self>, Error> {
         Self::new(settings, vela_object_store_io::connect(settings)?.0).map(Client)
     }
 
-    /// The same, with its requests counted in a report.
+    /// Opens the bucket of `storageUrl`, and counts its requests in `report`.
     pub(crate) fn counted_in(settings: &Settings, report: Report) -> Result<Self, Error> {
         Self::new(
             settings,
@@ -97,17 +100,19 @@ impl Store {
         })
     }
 
-    /// What counts the requests to all buckets. It has the URL of the storage.
+    /// Returns the `Report` that counts the requests to all buckets. Its URL is that of the storage
+    /// bucket.
     pub(crate) fn report(&self) -> Report {
         self.shared.report.clone()
     }
 
-    /// Lets the databases that are opened from now on be read although they cannot commit.
+    /// Allows databases that are opened from now on to be read even if they cannot commit writes.
     pub(crate) fn only_inspect(&self) {
         self.shared.only_inspects.set(true);
     }
 
-    /// Keeps the databases that are opened from now on from creating their table. Not for use with [`Self::only_inspect`].
+    /// Prevents databases that are opened from now on from creating their table. Must not be
+    /// combined with [`Self::only_inspect`].
     pub(crate) fn create_no_tables(&self) {
         self.shared.creates_tables.set(false);
     }
@@ -116,12 +121,14 @@ impl Store {
         matches!(&self.kind, Kind::Bucket(it) if it.is_versioned())
     }
 
-    /// `journalUrl` as the cluster with this id records it; empty if it is `storageUrl`.
+    /// Returns `journalUrl` in the form that the cluster with this id records, or an empty string
+    /// if it equals `storageUrl`.
     pub(crate) fn journal_url(&self, id: u64) -> Result<String, Error> {
         let Some(own) = self.shared.own.clone() else {
             return journal_bucket_url(&self.shared.settings);
         };
-        // A cluster that was restored from a copy of the bucket may have the id of its original.
+        // Include the storage URL, because a cluster restored from a copy of the bucket may have
+        // the same id as the original.
         let hash = digest(
             &SHA256,
             format!("{id} {}", self.report().status().url).as_bytes(),
@@ -134,7 +141,8 @@ impl Store {
         Ok(own.of_cluster(number).to_string())
     }
 
-    /// Looks after a database and reports its state, until it is dropped. A bucket needs nothing.
+    /// Runs the database's background maintenance and reports its status until the future is
+    /// dropped. Does nothing for a bucket.
     pub(crate) async fn keep_tending(self) {
         if let Kind::Database(database) = &self.kind {
             database
@@ -180,7 +188,7 @@ impl Shared {
     }
 }
 
-/// The same expression for either kind.
+/// Evaluates the same expression for a bucket or a database.
 macro_rules! either {
     ($store:expr, $it:ident => $call:expr) => {
         match &$store.kind {
@@ -204,7 +212,8 @@ impl Clock for Store {
     }
 }
 
-// A default would silently replace what a store does better. Requests are boxed, since they are nested in many futures.
+// A default method would silently override a store's better implementation. The futures are boxed
+// because they are nested in many other futures.
 #[deny(clippy::missing_trait_methods)]
 impl Bucket for Store {
     async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error> {

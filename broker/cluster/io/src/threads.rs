@@ -1,4 +1,4 @@
-//! Starts the threads of a node.
+//! Starts the threads of a broker's cluster node.
 
 use std::sync::mpsc::sync_channel;
 
@@ -13,28 +13,30 @@ use vela_system::Niceness;
 
 use crate::{MetadataStore, Store};
 
-/// The journal leaves the store of `journalUrl` when a write has had no answer for so long, milliseconds.
+/// Write timeout in milliseconds after which the journal falls back from the `journalUrl` store to
+/// the bucket.
 const DETOUR_TIMEOUT_MS: u64 = 500;
 
-/// Bytes of memory that each thread has for what it has read from the bucket.
+/// The sizes of the per-thread caches for data read from the bucket.
 #[derive(Clone, Copy, Debug)]
 pub struct Caches {
-    /// For consumers.
+    /// Cache size in bytes of each thread that reads for consumers.
     pub reads: usize,
-    /// For sorts and merges.
+    /// Cache size in bytes of each thread that runs sorts and merges.
     pub jobs: usize,
-    /// The number of threads of either kind.
+    /// The number of threads of each of the two kinds.
     pub threads: usize,
 }
 
-/// A node that is running. Its threads end with it.
+/// A running cluster node. Its threads exit when the node stops.
 #[derive(Debug)]
 pub struct Running {
-    /// The way to it.
+    /// The handle for communicating with the node.
     pub handle: Handle,
 }
 
-/// Starts a thread with a runtime. `begin` makes what the caller gets, and the thread's work.
+/// Starts a thread with an async runtime. `begin` runs on that thread, and returns a value for the
+/// caller and the future that the thread then runs.
 fn spawn<T: Send + 'static, F: Future<Output = ()>>(
     name: &str,
     begin: impl FnOnce() -> Result<(T, F), Error> + Send + 'static,
@@ -92,14 +94,16 @@ fn detour(settings: &Settings, url: String) -> DetourConfig {
     }
 }
 
-/// The URL of the journal's bucket, and its detour.
+/// Returns the URL of the journal's bucket, and the configuration of its fast store (detour), if
+/// any.
 fn route(
     settings: &Settings,
     storage: &Store,
     record: &ClusterRecord,
 ) -> Result<(String, Option<DetourConfig>), Error> {
     match storage.journal_url(record.id)? {
-        // Only the bucket that the cluster was founded with has whole journals.
+        // Only the journal bucket that the cluster was created with stores complete journals. Any
+        // other store is used as a fast store (detour).
         url if url.is_empty() || url == record.journal_url => Ok((url, None)),
         url => {
             tokio::task::spawn_local(storage.open(&url)?.keep_tending());
@@ -108,12 +112,14 @@ fn route(
     }
 }
 
-/// Starts a node, which joins the cluster of this record. `ended` is called on its thread.
+/// Starts a cluster node, which joins the cluster described by `record`. `ended` is called on the
+/// node's thread when the node stops.
 ///
-/// The arguments are boxed because a generic function would compile the whole cluster into the calling crate.
+/// The arguments are boxed because a generic function would compile all cluster code into the
+/// calling crate.
 ///
 /// # Errors
-/// A text for the operator if a thread or a client cannot be made.
+/// Returns a message for the operator if a thread or a client cannot be created.
 pub fn start(
     settings: &Settings,
     (config, caches): (Config, Caches),
@@ -136,7 +142,8 @@ pub fn start(
         Ok::<_, String>(all)
     };
     let reads = lanes("vela-reads", caches.reads, true)?;
-    // Publishes wait for rounds, so they keep the priority of the cores.
+    // Publishes can wait for upload rounds, so the upload threads keep the same priority as the
+    // core threads.
     let writes = lanes("vela-uploads", caches.jobs, false)?;
     let (settings, record, report) = (settings.clone(), record.clone(), report.clone());
     spawn("vela-journal", move || {

@@ -1,27 +1,29 @@
-//! Which broker should have which shard.
+//! Load balancing: decides which broker should own which shard.
 
 use std::collections::BTreeMap;
 
 use crate::BrokerId;
 
-/// What an idle shard weighs at least, as bytes per second. So shards are spread by number until some are busy.
+/// Minimum weight of an idle shard, in bytes per second. Shards are therefore spread by count until
+/// some are busy.
 const IDLE_RATE: u64 = 64 << 10;
-/// Brokers may differ by so many percent of the mean before anything moves.
+/// Shards are moved only if broker loads differ by more than this percentage of the mean.
 const TOLERANCE_PERCENT: u64 = 20;
 
-/// A shard as balancing sees it.
+/// The placement and load of one shard, as input for load balancing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Item {
     pub(crate) shard: u32,
-    /// The broker that has it or is getting it; `None` if it needs one.
+    /// The broker that owns the shard or is about to receive it, or `None` if the shard is
+    /// unassigned.
     pub(crate) at: Option<BrokerId>,
-    /// Bytes per second.
+    /// The shard's throughput in bytes per second.
     pub(crate) rate: u64,
-    /// It may be moved to even out the load.
+    /// Whether the shard may be moved to even out the load.
     pub(crate) is_movable: bool,
 }
 
-/// The weights of the brokers that take shards.
+/// The total load (weight) of each broker that accepts shards.
 pub(crate) struct Scales {
     weights: BTreeMap<BrokerId, u64>,
     idle: u64,
@@ -54,7 +56,7 @@ impl Scales {
             .for_each(|it| *it += weight);
     }
 
-    /// The lightest broker other than `except`, and its weight.
+    /// Returns the least loaded broker other than `except`, and its weight.
     pub(crate) fn lightest(&self, except: Option<BrokerId>) -> Option<(BrokerId, u64)> {
         let others = self.weights.iter().filter(|(id, _)| Some(**id) != except);
         others
@@ -62,7 +64,8 @@ impl Scales {
             .min_by_key(|(_, weight)| *weight)
     }
 
-    /// The heaviest broker, the lightest one, and their difference.
+    /// Returns the most loaded broker, the least loaded broker, and the difference of their
+    /// weights.
     fn gap(&self) -> Option<(BrokerId, BrokerId, u64)> {
         let (heavy, most) = self.weights.iter().max_by_key(|(_, weight)| **weight)?;
         let (light, least) = self.lightest(None)?;
@@ -70,8 +73,8 @@ impl Scales {
     }
 }
 
-/// Gives a broker to each shard that needs one, and then moves shards if the brokers differ too much. Returns the
-/// shards that change, each with its broker.
+/// Assigns a broker to each unassigned shard, and then moves shards if the broker loads differ too
+/// much. Returns each changed shard with its new broker.
 pub(crate) fn plan(
     brokers: impl Iterator<Item = BrokerId>,
     mut items: Vec<Item>,
@@ -92,7 +95,8 @@ pub(crate) fn plan(
         return plan;
     }
     while let Some((from, to, gap)) = scales.gap() {
-        // A shard that weighs nearly as much as the gap would only turn it round.
+        // Moving a shard that weighs nearly as much as the load difference would only reverse the
+        // imbalance.
         let helps = |item: &&mut Item| {
             item.is_movable && item.at == Some(from) && scales.weight(item) * 4 < gap * 3
         };

@@ -1,4 +1,5 @@
-//! What every [`CoordinationStore`] promises, for the tests of each kind.
+//! A conformance test for the guarantees of [`CoordinationStore`], which the tests of every
+//! implementation run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,16 +20,17 @@ fn put(key: &str, value: &str) -> Op {
 
 struct Trial<'a, E> {
     store: &'a E,
-    /// As a watch has them.
+    /// The keys as reported by a watch.
     watched: RefCell<Keys>,
     changed: Signal,
     broken: RefCell<Vec<&'static str>>,
 }
 
-/// The promises that an empty store breaks. It never returns if the watch or the expiry of leases stands still.
+/// Runs the conformance checks on an empty store, and returns the guarantees that the store
+/// violates. Never returns if the watch or lease expiry stalls.
 ///
 /// # Errors
-/// That of a request.
+/// Returns the error of a failed request.
 pub async fn violations(store: &impl CoordinationStore) -> Result<Vec<&'static str>, StoreError> {
     let trial = Trial {
         store,

@@ -1,37 +1,38 @@
-//! What a cluster stores.
+//! The objects and keys that a cluster stores, and their encodings.
 //!
 //! ```text
-//! bucket  cluster                              the cluster's id, which etcd must have too
-//!         generations/G                        created by the restore that has begun generation G
-//!         journal/BROKER/N                     a JournalObject; created only if it is absent
+//! bucket  cluster                              the cluster's id, which must match the id in etcd
+//!         generations/G                        created by the restore that started generation G
+//!         journal/BROKER/N                     a JournalObject; written only if it does not exist
 //!         shards/S/FIRST-LAST.segment.PART     the blocks FIRST to LAST without their padding
 //!         shards/S/EPOCH-N.checkpoint.PART     a StoredCheckpoint
-//!         shards/S/TABLE.index.PART, ...       the files of tables and the catalogs, as in a data directory
-//! detour  journal/BROKER/N                     a row: a JournalObject too, with numbers of its own
-//! etcd    cluster, starts                      a ClusterRecord; the last BrokerId
-//!         brokers/B, applied/B, loads/B, lock  with the lease of broker B
-//!         stamp                                empty; set with each change that a broker makes to a key without a lease
-//!         stuck/B                              likewise: the shards that B finds too damaged to serve
-//!         migration                            names the copy of a data directory that the cluster was filled from
+//!         shards/S/TABLE.index.PART, ...       table files and catalogs, as in a data directory
+//! detour  journal/BROKER/N                     a row in the journal's fast store: a JournalObject, numbered separately
+//! etcd    cluster, starts                      a ClusterRecord; the last assigned BrokerId
+//!         brokers/B, applied/B, loads/B, lock  attached to the lease of broker B
+//!         stamp                                empty; rewritten whenever a broker changes a key that has no lease
+//!         stuck/B                              attached to B's lease: the shards that B finds too damaged to serve
+//!         migration                            identifies the copy of a data directory that the cluster was filled from
 //!         restore, ended/G                     the ClusterRecord during a restore; empty for each earlier generation, or why this one stopped
-//!         servers/ID                           the revision and the stamp at which a server of PostgreSQL began
+//!         servers/ID                           the revision and the stamp at which a PostgreSQL server took over
 //!         journals/B                           a JournalRecord, until the journal is no longer needed
 //!         shards/S                             a ShardRecord
-//!         meta/KEY                             metadata, with the keys and values of a data directory
+//!         meta/KEY                             metadata, with the same keys and values as in a data directory
 //! ```
 //!
-//! [`points`](crate::points) has the names of restore points.
+//! [`points`](crate::points) describes the object names of restore points.
 //!
-//! Every object has the checksums of [`vela_object_store::object`]. Only committed blocks are uploaded, and those have one
-//! content for ever, so a segment's name determines its bytes, whoever writes it.
+//! Every object has the checksums of [`vela_object_store::object`]. Only committed blocks are uploaded, and a committed
+//! block never changes, so a segment's name determines its bytes regardless of which broker writes it.
 //!
-//! Format 2 only adds fields and names. Brokers write the fields in a cluster of format 1 too, where earlier versions
-//! ignore them. The cluster's format decides who deletes objects, and whether there are restore points.
+//! Format 2 only adds fields and names. Brokers also write the fields in a cluster of format 1, where earlier versions
+//! ignore them. The cluster's format determines which broker deletes objects, and whether restore points exist.
 //!
-//! Format 3 lets a journal take a [`Detour`], and be in another bucket than the cluster was made with. Earlier versions
-//! would not find such a journal, so brokers do neither until the cluster has that format.
+//! Format 3 allows a journal to use a fast store ([`Detour`]), and to be in a different bucket than the cluster was
+//! created with. Earlier versions would not find such a journal, so brokers do neither until the cluster has that
+//! format.
 //!
-//! [`Feature`] has what the later formats allow.
+//! [`Feature`] lists the features that later formats enable.
 
 use bytes::Bytes;
 use prost::Message;
@@ -43,10 +44,10 @@ use vela_object_store::{Error, object};
 use crate::BrokerId;
 pub use crate::namespaces::Namespaces;
 
-/// Shards of a new cluster, unless another number is asked for.
+/// The default number of shards of a new cluster.
 pub const DEFAULT_SHARDS: u32 = 64;
 
-/// The key and the object that name the cluster.
+/// The name of both the metadata key and the bucket object that identify the cluster.
 pub const CLUSTER: &str = vela_object_store::format::CLUSTER;
 pub(crate) const STARTS: &str = "starts";
 pub(crate) const STAMP: &str = "stamp";
@@ -58,20 +59,20 @@ pub(crate) const LOADS: &str = "loads/";
 pub const JOURNALS: &str = "journals/";
 /// The prefix of the keys of [`ShardRecord`]s.
 pub const SHARDS: &str = "shards/";
-/// The prefix of the keys of metadata.
+/// The key prefix of the broker metadata, such as policies and schemas.
 pub const META: &str = "meta/";
-/// The folder of all shards' files.
+/// The bucket folder that contains the files of all shards.
 pub(crate) const SHARD_FOLDERS: &str = "shards";
-/// The folder of all journals.
+/// The bucket folder that contains the journals of all brokers.
 pub(crate) const JOURNAL: &str = "journal";
 
-/// The key of a broker or a shard.
+/// Returns the key for a broker id or shard number under `prefix`.
 pub fn key(prefix: &str, number: impl Into<u64>) -> String {
     format!("{prefix}{}", number.into())
 }
 
-/// What follows the number in `starts` after an upgrade to this format. A broker that does not know the suffix cannot
-/// register.
+/// Returns the suffix that follows the broker id in the `starts` key after an upgrade to format `stored`. A broker that
+/// does not recognize the suffix cannot register.
 pub(crate) fn upgrade_suffix(stored: u32) -> String {
     match stored {
         ..2 => String::new(),
@@ -85,7 +86,7 @@ pub(crate) fn starts_suffix(value: &[u8]) -> String {
     (suffixes.find(|it| value.ends_with(it.as_bytes()))).unwrap_or_default()
 }
 
-/// The last broker id, from the value of the key `starts`.
+/// Parses the last assigned broker id from the value of the `starts` key.
 pub fn parse_starts(value: &[u8]) -> Option<BrokerId> {
     let text = std::str::from_utf8(value).ok()?;
     text.strip_suffix(&starts_suffix(value))?.parse().ok()
@@ -95,43 +96,46 @@ pub(crate) fn starts_value(last: BrokerId, suffix: &str) -> Bytes {
     format!("{last}{suffix}").into()
 }
 
-/// What only an upgrade, a restore or a new `journalUrl` changes in a cluster.
+/// The cluster-wide record. Only an upgrade, a restore or a new `journalUrl` changes it.
 #[derive(Clone, Eq, Message, PartialEq)]
 #[prost(skip_debug)]
 pub struct ClusterRecord {
-    /// As [`Format::in_cluster`]. The copy in the bucket keeps the format that the cluster was made with.
+    /// The storage format, encoded by [`Format::in_cluster`]. The copy of this record in the bucket keeps the format
+    /// that the cluster was created with.
     #[prost(uint32, tag = 1)]
     pub format: u32,
-    /// A random number.
+    /// The randomly generated id of the cluster.
     #[prost(fixed64, tag = 2)]
     pub id: u64,
     /// The number of shards.
     #[prost(uint32, tag = 3)]
     pub shards: u32,
-    /// What brokers authenticate each other with. It is not in the bucket.
+    /// The shared secret with which brokers authenticate each other. It is omitted from the copy in the bucket.
     #[prost(bytes = "bytes", tag = 4)]
     pub secret: Bytes,
-    /// A migration has begun and not ended, so no broker may start.
+    /// Whether a migration into this cluster is unfinished, in which case no broker may start.
     #[prost(bool, tag = 5)]
     pub migrating: bool,
-    /// The URL of the journal bucket that the cluster was made with, until no broker uses it. Never a database.
+    /// The URL of the journal bucket that the cluster was created with. Cleared once no broker uses that bucket. Never
+    /// a database URL.
     #[prost(string, tag = 6)]
     pub journal_url: String,
-    /// Rises with each restore in place.
+    /// The restore generation, which increases with each in-place restore.
     #[prost(uint64, tag = 7)]
     pub generation: u64,
-    /// The format before `vela upgrade`, which brokers write until two restore points have the new one; else 0.
+    /// The format before `vela upgrade`, which brokers keep writing until two restore points have the new format. 0 if
+    /// no upgrade is in progress.
     #[prost(uint32, tag = 8)]
     pub earlier_format: u32,
 }
 
 impl ClusterRecord {
-    /// The format that a version must know to use the cluster.
+    /// Returns the format that a broker version must support to use the cluster.
     pub fn format(&self) -> Format {
         Format::of_cluster(self.format)
     }
 
-    /// What the brokers may write.
+    /// Returns the newest format that brokers may currently write.
     pub fn written_format(&self) -> Format {
         match self.earlier_format {
             0 => self.format(),
@@ -143,7 +147,7 @@ impl ClusterRecord {
         self.written_format().allows(feature)
     }
 
-    /// `Refused` if this version does not know the format.
+    /// Fails with `Refused` if this build does not support the cluster's format.
     pub(crate) fn check_known(&self) -> Result<(), Error> {
         let (format, newest) = (self.format, Format::NEWEST.in_cluster());
         match (1..=newest).contains(&format) {
@@ -162,7 +166,7 @@ impl std::fmt::Debug for ClusterRecord {
     }
 }
 
-/// A live broker.
+/// The registration of a live broker in the metadata store.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub(crate) struct BrokerRecord {
     #[prost(string, tag = 1)]
@@ -175,44 +179,46 @@ pub(crate) struct BrokerRecord {
     pub(crate) leaving: bool,
 }
 
-/// The journal of a broker, live or dead.
+/// The metadata store's record of the journal of a live or dead broker.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct JournalRecord {
     /// The broker's name.
     #[prost(string, tag = 1)]
     pub name: String,
-    /// The first object that a take-over needs. Only earlier ones are deleted.
+    /// The number of the first journal object that a takeover needs. Only earlier objects are deleted.
     #[prost(uint64, tag = 2)]
     pub first: u64,
-    /// A take-over has begun. The broker can no longer register, or change `first`.
+    /// Whether a takeover has begun. The broker can then no longer register or change `first`.
     #[prost(bool, tag = 3)]
     pub taken: bool,
-    /// The highest format that the broker knows; 0 stands for format 1.
+    /// The highest format that the broker supports. 0 means format 1.
     #[prost(uint32, tag = 4)]
     pub format: u32,
-    /// The objects before this one were committed at the end of the last round.
+    /// All journal objects below this number were committed at the end of the last upload round.
     #[prost(uint64, tag = 5)]
     pub committed: u64,
-    /// The manifests of the broker's shards as of those objects, by shard.
+    /// The manifests of the broker's shards as of journal object `committed`, sorted by shard.
     #[prost(message, repeated, tag = 6)]
     pub manifests: Vec<Manifest>,
-    /// The broker deletes no file that its manifests in etcd need: it knew of format 2 when it registered, or when that
-    /// round began.
+    /// Whether the broker keeps all files that its manifests in the metadata store need. True if the broker knew that
+    /// the cluster has format 2 when it registered, or when its last upload round began.
     #[prost(bool, tag = 7)]
     pub keeps_files: bool,
-    /// The journal is in `storageUrl`, whatever [`ClusterRecord::journal_url`] says.
+    /// Whether the journal is in `storageUrl`, regardless of [`ClusterRecord::journal_url`].
     #[prost(bool, tag = 8)]
     pub in_storage: bool,
-    /// The store that the broker is set to take detours to. Only the journal itself tells whether it has.
+    /// The URL of the fast store (detour) that the broker is configured to write its journal to. Only the journal
+    /// itself records whether the broker has used that store.
     #[prost(string, tag = 9)]
     pub detour_url: String,
-    /// A restore has kept the journal for a repair. Its stamps and its metadata are those of another etcd.
+    /// Whether a restore kept this journal for a later repair. The revisions and metadata in such a journal refer to
+    /// the previous metadata store.
     #[prost(bool, tag = 12)]
     pub restored: bool,
 }
 
 impl JournalRecord {
-    /// The URL of the bucket that has the journal; empty for `storageUrl`.
+    /// Returns the URL of the bucket that stores the journal, or an empty string for `storageUrl`.
     pub fn bucket_url<'a>(&self, cluster: &'a ClusterRecord) -> &'a str {
         match self.in_storage {
             true => "",
@@ -221,42 +227,44 @@ impl JournalRecord {
     }
 }
 
-/// Shards, each with the bytes per second that it writes.
+/// A broker's load report: the write rate of each of its shards, in bytes per second.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub(crate) struct LoadRecord {
     #[prost(btree_map = "uint32, uint64", tag = 1)]
     pub(crate) rates: std::collections::BTreeMap<u32, u64>,
 }
 
-/// Who has a shard. A shard that never had an owner has no record.
+/// The ownership record of a shard. A shard that never had an owner has no record.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct ShardRecord {
-    /// 0: nobody.
+    /// The broker that owns the shard, or 0 if the shard is unassigned.
     #[prost(uint64, tag = 1)]
     pub owner: BrokerId,
-    /// The broker that is to get it; 0: none.
+    /// The broker that the shard is being moved to, or 0 if no move is pending.
     #[prost(uint64, tag = 2)]
     pub next: BrokerId,
-    /// The shard as its owner has got it. Later manifests are in the owner's journal and its record.
+    /// The shard's manifest at the time when the owner acquired it. Later manifests are in the owner's journal and its
+    /// `JournalRecord`.
     #[prost(message, required, tag = 3)]
     pub manifest: Manifest,
-    /// Balancing does not move it before this time, milliseconds since 1970.
+    /// Load balancing does not move the shard before this time, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = 4)]
     pub pinned_until_ms: u64,
-    /// The epoch of its last repair. That may have gone back to older files, so inventories of earlier epochs are void.
+    /// The epoch of the shard's last repair. A repair may revert to older files, so file inventories of earlier epochs
+    /// are invalid.
     #[prost(uint64, tag = 9)]
     pub repaired: u64,
 }
 
 impl ShardRecord {
-    /// The newest manifest that etcd has, given the record of the owner's journal.
+    /// Returns the shard's newest manifest in the metadata store, given the record of the owner's journal.
     pub fn newest<'a>(&'a self, journal: Option<&'a JournalRecord>) -> &'a Manifest {
         let own = &self.manifest;
         let mut published = journal.into_iter().flat_map(|it| &it.manifests);
         (published.find(|it| (it.shard, it.epoch) == (own.shard, own.epoch))).unwrap_or(own)
     }
 
-    /// The record with which a broker gets the shard, or nobody has it.
+    /// Returns a copy of this record that assigns the shard to `owner`, or leaves the shard unassigned for `None`.
     pub(crate) fn given_to(&self, owner: Option<BrokerId>) -> Self {
         let mut record = self.clone();
         (record.owner, record.next) = (owner.unwrap_or(0), 0);
@@ -265,53 +273,53 @@ impl ShardRecord {
     }
 }
 
-/// What the bucket has of a shard.
+/// Describes a shard's data in the bucket: its newest checkpoint and the segments written since.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct Manifest {
-    /// The shard.
+    /// The shard number.
     #[prost(uint32, tag = 1)]
     pub shard: u32,
-    /// Rises with each new owner.
+    /// The ownership epoch, which increases with each new owner.
     #[prost(uint64, tag = 2)]
     pub epoch: u64,
-    /// The last block that was uploaded.
+    /// The sequence number of the last uploaded block.
     #[prost(uint64, tag = 3)]
     pub last: u64,
     /// The newest checkpoint, which lists the older segments.
     #[prost(message, optional, tag = 4)]
     pub checkpoint: Option<CheckpointRef>,
-    /// The segments since then, oldest first.
+    /// The segments written since the checkpoint, oldest first.
     #[prost(message, repeated, tag = 5)]
     pub segments: Vec<SegmentRef>,
-    /// The reservation of [`LedgerIds`](vela_log::LedgerIds).
+    /// The encoded range of ledger ids that [`LedgerIds`](vela_log::LedgerIds) has reserved.
     #[prost(bytes = "bytes", tag = 6)]
     pub ledger_mark: Bytes,
-    /// No file has a higher table id.
+    /// An upper bound on the table ids of the shard's files.
     #[prost(uint64, tag = 7)]
     pub last_table: u64,
-    /// The namespaces of its topics, if they are known.
+    /// A Bloom filter of the namespaces of the shard's topics, if known.
     #[prost(message, optional, tag = 14)]
     pub namespaces: Option<Namespaces>,
 }
 
 impl Manifest {
-    /// The files that it names itself, each with its size.
+    /// Returns the files that the manifest references directly, each with its size.
     pub(crate) fn files(&self) -> impl Iterator<Item = (File, u64)> {
         let segments = self.segments.iter().map(|it| (File::from(*it), it.bytes));
         segments.chain(self.checkpoint.map(|it| (it.into(), it.bytes)))
     }
 }
 
-/// A segment. Its id is the number of its first block.
+/// A reference to a log segment in the bucket. The segment's id is the sequence number of its first block.
 #[derive(Clone, Copy, Eq, Message, PartialEq)]
 pub struct SegmentRef {
-    /// The first block.
+    /// The sequence number of the first block.
     #[prost(uint64, tag = 1)]
     pub first: u64,
-    /// The last block.
+    /// The sequence number of the last block.
     #[prost(uint64, tag = 2)]
     pub last: u64,
-    /// Bytes of all blocks.
+    /// The total size of the blocks in bytes.
     #[prost(uint64, tag = 3)]
     pub bytes: u64,
 }
@@ -328,16 +336,16 @@ impl SegmentRef {
     }
 }
 
-/// A checkpoint.
+/// A reference to a shard's checkpoint in the bucket.
 #[derive(Clone, Copy, Eq, Message, PartialEq)]
 pub struct CheckpointRef {
-    /// The epoch of its writer.
+    /// The ownership epoch in which the checkpoint was written.
     #[prost(uint64, tag = 1)]
     pub epoch: u64,
-    /// Its number in that epoch.
+    /// The checkpoint's sequence number within its epoch.
     #[prost(uint64, tag = 2)]
     pub number: u64,
-    /// Bytes of its [`StoredCheckpoint`].
+    /// The size of the encoded [`StoredCheckpoint`] in bytes.
     #[prost(uint64, tag = 3)]
     pub bytes: u64,
 }
@@ -345,7 +353,8 @@ pub struct CheckpointRef {
 /// The content of a checkpoint.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct StoredCheckpoint {
-    /// The shard's segments when it was written. Those that have no needed entry may be deleted by now.
+    /// The shard's segments when the checkpoint was written. Segments without any needed entry may have been deleted
+    /// since.
     #[prost(message, repeated, tag = 1)]
     pub segments: Vec<SegmentRef>,
     /// The engine's checkpoint.
@@ -353,24 +362,24 @@ pub struct StoredCheckpoint {
     pub data: Bytes,
 }
 
-/// What a journal object is. Its field comes last and is never 0, so an object that is cut short has no kind.
+/// The type of a journal object. The field is encoded last and is never 0, so a truncated object decodes as `Unknown`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, prost::Enumeration)]
 pub enum Kind {
-    /// Not a whole object.
+    /// The object is truncated.
     Unknown = 0,
-    /// Written by the journal's broker.
+    /// A regular object, written by the broker that owns the journal.
     Data = 1,
-    /// The journal ends before its first fence.
+    /// A fence. The journal ends before its first fence.
     Fence = 2,
 }
 
-/// The state of a key of metadata.
+/// A change of one metadata key, as recorded in a journal.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct MetadataChange {
-    /// The key, without [`META`].
+    /// The key, without the [`META`] prefix.
     #[prost(string, tag = 1)]
     pub key: String,
-    /// `None`: it was deleted.
+    /// The new value, or `None` if the key was deleted.
     #[prost(bytes = "bytes", optional, tag = 2)]
     pub value: Option<Bytes>,
     /// The revision of the change.
@@ -378,69 +387,74 @@ pub struct MetadataChange {
     pub revision: u64,
 }
 
-/// A part of a *batch*: the keys of metadata that have changed between two revisions. A large batch takes several objects.
+/// One part of a batch of metadata changes. A batch contains the keys that changed between two revisions, and a large
+/// batch spans several journal objects.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct MetadataPart {
-    /// The batch has the changes after this revision. 0: it has all keys that exist.
+    /// The batch contains the changes after this revision. 0 means that the batch is a full snapshot of all keys.
     #[prost(uint64, tag = 1)]
     pub after: u64,
-    /// The keys are as of this revision.
+    /// The revision that the batch brings the metadata up to.
     #[prost(uint64, tag = 2)]
     pub upto: u64,
-    /// The number of changes in the earlier parts.
+    /// The number of changes in the earlier parts of the batch.
     #[prost(uint64, tag = 3)]
     pub offset: u64,
-    /// The changes in this one.
+    /// The changes in this part.
     #[prost(message, repeated, tag = 4)]
     pub changes: Vec<MetadataChange>,
-    /// The batch ends here.
+    /// Whether this is the last part of the batch.
     #[prost(bool, tag = 5)]
     pub is_last: bool,
 }
 
-/// The part of a journal that is in a faster store. Its objects there are called *rows*.
+/// Describes the part of a journal that is in a faster store than the bucket, such as PostgreSQL. The journal objects
+/// in that store are called *rows*.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct Detour {
-    /// The store, without a password.
+    /// The URL of the fast store, without a password.
     #[prost(string, tag = 1)]
     pub url: String,
-    /// The rows before this one are needless, and may be deleted.
+    /// Rows below this number are no longer needed and may be deleted.
     #[prost(uint64, tag = 2)]
     pub first: u64,
-    /// The rows before this one are committed, and the bucket has their manifests. It is above `first`, so an empty
-    /// store shows as a gap.
+    /// Rows below this number are committed, and their manifests are in the bucket. Always greater than `first`, so an
+    /// empty store is detected as a gap.
     #[prost(uint64, tag = 3)]
     pub committed: u64,
-    /// Later rows count too, up to a fence. If not, they were abandoned.
+    /// If true, rows from `committed` on are also part of the journal, up to a fence. If false, those rows were
+    /// abandoned.
     #[prost(bool, tag = 4)]
     pub is_open: bool,
 }
 
-/// One write of a journal.
+/// One object of a broker's journal, which is stored with a single write.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct JournalObject {
-    /// The manifests that have changed.
+    /// The shard manifests that have changed.
     #[prost(message, repeated, tag = 1)]
     pub manifests: Vec<Manifest>,
-    /// Blocks without their padding; those of one shard are in order.
+    /// Log blocks without their padding. The blocks of each shard are in order.
     #[prost(bytes = "bytes", repeated, tag = 2)]
     pub blocks: Vec<Bytes>,
-    /// The objects before this number were committed when this one was built.
+    /// All journal objects below this number were committed when this object was built.
     #[prost(uint64, tag = 3)]
     pub committed: u64,
-    /// No shard needed the objects before this number any more.
+    /// No shard needed the journal objects below this number when this object was built.
     #[prost(uint64, tag = 4)]
     pub first: u64,
-    /// The highest revision of the key `stamp` that the broker knew.
+    /// The highest revision of the `stamp` key that the broker had seen. Used to detect a rollback of the metadata
+    /// store.
     #[prost(uint64, tag = 5)]
     pub stamp: u64,
-    /// What the broker has seen of the metadata. No block is in an earlier object than a change that was seen before it.
+    /// The metadata changes that the broker has observed. A block never appears in an earlier object than a change that
+    /// was observed before the block.
     #[prost(message, repeated, tag = 6)]
     pub metadata: Vec<MetadataPart>,
-    /// The rows that the journal needs if this is its last object in the bucket.
+    /// The rows in the fast store that belong to the journal, if this is the journal's last object in the bucket.
     #[prost(message, optional, tag = 7)]
     pub detour: Option<Detour>,
-    /// A [`Kind`].
+    /// The object's [`Kind`].
     #[prost(enumeration = "Kind", tag = 15)]
     pub kind: i32,
 }
@@ -455,10 +469,10 @@ impl JournalObject {
         }
     }
 
-    /// The object that is stored under this name.
+    /// Decodes and verifies the journal object that is stored under `name`.
     ///
     /// # Errors
-    /// `Damaged` if these bytes are not that object.
+    /// Returns `Damaged` if `stored` is not a valid journal object of that name.
     pub fn read(name: &str, stored: &[u8]) -> Result<Self, Error> {
         let object = Self::decode(object::decode(name, 0, stored)?).ok();
         let object = object.filter(|object| object.kind() != Kind::Unknown);
@@ -470,31 +484,31 @@ pub(crate) fn journal_folder(broker: BrokerId) -> String {
     format!("{JOURNAL}/{broker:08}")
 }
 
-/// The name of an object of a journal.
+/// Returns the bucket name of object `number` in a broker's journal.
 pub fn journal_name(broker: BrokerId, number: u64) -> String {
     format!("{}/{number:012}", journal_folder(broker))
 }
 
-/// The broker and the number of the journal object with this name; `None` for any other name.
+/// Parses the name of a journal object into its broker id and number. Returns `None` for any other name.
 pub fn parse_journal_name(name: &str) -> Option<(BrokerId, u64)> {
     let mut numbers = name.rsplit('/').map(str::parse);
     let (number, broker) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
     (journal_name(broker, number) == name).then_some((broker, number))
 }
 
-/// A file of a shard. It is stored as one or more objects, its parts.
+/// Identifies a file of a shard in the bucket. A file is stored as one or more objects, called parts.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum File {
-    /// The first and the last block.
+    /// A log segment, identified by its first and last block.
     Segment(u64, u64),
-    /// The epoch and the number.
+    /// A checkpoint, identified by its epoch and its number within the epoch.
     Checkpoint(u64, u64),
-    /// An index, a sorted file or a catalog.
+    /// A table index, a sorted data file or a catalog.
     Table(FileId),
 }
 
 impl File {
-    /// The name of one of its parts.
+    /// Returns the object name of one part of this file.
     pub fn name(self, shard: u32, part: u64) -> String {
         let folder = shard_folder(shard);
         match self {
@@ -504,7 +518,7 @@ impl File {
         }
     }
 
-    /// The file that an object of this shard is a part of; `None` for any other name.
+    /// Returns the file of `shard` that the object `name` is a part of, or `None` for any other name.
     pub fn parse(shard: u32, name: &str) -> Option<Self> {
         let (whole, part) = name.rsplit('/').next()?.rsplit_once('.')?;
         let pair = |text: &str| {
@@ -559,7 +573,7 @@ mod tests {
 
     #[test]
     fn a_journal_object_that_is_cut_between_two_blocks_is_damaged() {
-        // With its tag and length, the first block fills a frame exactly.
+        // Together with its protobuf tag and length, the first block fills exactly one checksum frame.
         let block = Bytes::from(vec![7; object::FRAME_BYTES as usize - 4]);
         let whole = JournalObject {
             blocks: vec![block.clone(), block],

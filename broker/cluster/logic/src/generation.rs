@@ -1,7 +1,9 @@
-//! Generations keep the brokers and the etcd from before a restore away from the restored cluster.
+//! Restore generations, which keep the brokers and the metadata store from before a restore out of
+//! the restored cluster.
 //!
-//! A restore creates `generations/G` and then lists the journals, to fence them. A broker writes to its journal and then
-//! lists the generations. So one of them always sees the other.
+//! A restore creates `generations/G` and then lists the journals to fence them. A broker writes to
+//! its journal and then lists the generations. So either the restore sees the broker, or the broker
+//! sees the restore.
 
 use std::rc::Rc;
 
@@ -17,13 +19,14 @@ fn name(generation: u64) -> String {
     format!("{GENERATIONS}/{generation:08}")
 }
 
-/// The key in etcd that fails the transactions of a generation's brokers. The revisions that they compare are those of
-/// another etcd, and may match by chance.
+/// Returns the key whose existence fails all transactions of a generation's brokers. The key is
+/// needed because those brokers compare revisions of the previous metadata store, which may match
+/// by chance.
 pub(crate) fn ended_key(generation: u64) -> String {
     key("ended/", generation)
 }
 
-/// The last generation that a restore has claimed; 0 if there never was one.
+/// Returns the last generation that a restore has claimed, or 0 if the cluster was never restored.
 pub(crate) async fn last(storage: &Client<impl Bucket>) -> Result<u64, Error> {
     let mut last = None;
     let mut found = |object: &str| {
@@ -34,7 +37,8 @@ pub(crate) async fn last(storage: &Client<impl Bucket>) -> Result<u64, Error> {
     Ok(last.unwrap_or(0))
 }
 
-/// Claims a generation for the process with this random number. False if another one has it.
+/// Claims a generation for the process identified by the random `nonce`. Returns false if another
+/// process has claimed it.
 pub(crate) async fn claim(
     storage: &Client<impl Bucket>,
     generation: u64,
@@ -49,7 +53,7 @@ pub(crate) async fn claim(
     storage.retry(create).await
 }
 
-/// `Refused` if a restore has begun since this generation did.
+/// Fails with `Refused` if a restore has claimed a later generation than `generation`.
 pub(crate) async fn check(storage: &Client<impl Bucket>, generation: u64) -> Result<(), Error> {
     match last(storage).await? > generation {
         false => Ok(()),
@@ -61,7 +65,8 @@ pub(crate) async fn check(storage: &Client<impl Bucket>, generation: u64) -> Res
     }
 }
 
-/// Whether every later restore will fence this broker, and no earlier one has replaced its etcd. If not, the node ends.
+/// Ensures that any later restore will fence this broker, and that no earlier restore has replaced
+/// its metadata store. Otherwise stops the node and returns false.
 pub(crate) async fn confirm<H: Host>(node: &Rc<Node<H>>) -> bool {
     let (generation, mut failure) = (node.etcd.guard().generation.get(), None);
     node.journal.commit_manifests([]).await;
@@ -77,7 +82,8 @@ pub(crate) async fn confirm<H: Host>(node: &Rc<Node<H>>) -> bool {
             }
             Err(error) => note(&mut failure, "list the bucket", Some(error.to_string())),
         }
-        // If the bucket is away, this write costs the lease, and changes of metadata no longer wait for this broker.
+        // If the bucket is unavailable, this write stalls and the broker gives up its lease, so
+        // that metadata changes stop waiting for it.
         node.journal.probe(node.now());
         node.sleep(RETRY_MS).await;
     }

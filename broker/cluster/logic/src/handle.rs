@@ -1,4 +1,4 @@
-//! How other threads reach a node.
+//! The handle through which other threads send commands to the cluster node.
 
 use bytes::Bytes;
 use futures_channel::{mpsc, oneshot};
@@ -12,7 +12,8 @@ const STOPPING: &str = "the broker is stopping";
 
 pub(crate) type Reply<T> = oneshot::Sender<Result<T, String>>;
 
-/// A request to a node. Each sender bounds how many of its own are under way.
+/// A request to the cluster node. The channel is unbounded, so each sender limits its own in-flight
+/// requests.
 pub(crate) enum Command {
     Log(u32, Call),
     Blocks(Vec<Block>),
@@ -27,34 +28,36 @@ pub(crate) enum Command {
     Upgrade(Reply<()>),
 }
 
-/// The cluster's lock for changes of several keys. Dropping it releases the lock.
+/// A guard for the cluster-wide lock that protects changes of several metadata keys. Dropping the
+/// guard releases the lock.
 #[derive(Debug)]
 pub struct Lock {
     pub(crate) _held: oneshot::Sender<()>,
 }
 
-/// A way to the node. Each method fails with a sentence for the user.
+/// A thread-safe handle to the cluster node. Errors are messages that can be shown to the user.
 #[derive(Clone, Debug)]
 pub struct Handle(pub(crate) mpsc::UnboundedSender<Command>);
 
 impl Handle {
-    /// False if the node has ended.
+    /// Sends a command to the node. Returns false if the node has stopped.
     pub(crate) fn send(&self, command: Command) -> bool {
         self.0.unbounded_send(command).is_ok()
     }
 
-    /// Reads or changes metadata. `done` is called once, and must not block. The outcome of a change comes when all
-    /// live brokers have applied it.
+    /// Reads or changes metadata. `done` is called exactly once and must not block. For a change,
+    /// `done` is called after all live brokers have applied the change.
     pub fn metadata(
         &self,
         request: MetadataRequest,
         done: impl FnOnce(Result<MetadataReply, MetadataError>) + Send + 'static,
     ) {
-        // A command that is dropped reports that.
+        // If the command is dropped, `Done` reports the failure to the callback.
         self.send(Command::Metadata(request, Done::new(done)));
     }
 
-    /// Waits until this broker has applied every change of metadata that the store has now. False if that fails or takes too long.
+    /// Waits until this broker has applied every metadata change that is currently in the store.
+    /// Returns false on failure or timeout.
     pub async fn sync_metadata(&self) -> bool {
         let (reply, answer) = oneshot::channel();
         // Sending fails only if the caller no longer waits.
@@ -62,22 +65,26 @@ impl Handle {
         matches!(answer.await, Ok(Ok(_)))
     }
 
-    /// Sets the reservation of a shard's ledger ids. It holds at once, for the journal has it before any later block.
+    /// Sets a shard's ledger id reservation. The reservation is effective immediately, because the
+    /// journal stores it before any later block.
     pub fn reserve_ledgers(&self, shard: u32, mark: Bytes) -> bool {
         self.send(Command::Log(shard, Call::ReserveLedgers(mark)))
     }
 
-    /// The port of another broker refuses connections, which it has taken before; or it no longer does.
+    /// Reports that another broker's port, which accepted connections before, has started or
+    /// stopped refusing connections.
     pub fn note_refusal(&self, broker: BrokerId, refuses: bool) {
         self.send(Command::Refusal(broker, refuses));
     }
 
-    /// A call to another broker has succeeded, so that broker may get shards.
+    /// Reports that a call to another broker has succeeded, which makes that broker eligible for
+    /// shards.
     pub fn note_called(&self, broker: BrokerId) {
         self.send(Command::Called(broker));
     }
 
-    /// Gives all shards to other brokers, or to nobody if there is no other, and ends the node.
+    /// Hands all shards over to other brokers and stops the node. The shards become unassigned if
+    /// there is no other broker.
     pub async fn leave(&self) -> Result<(), String> {
         self.ask(Command::Leave).await
     }
@@ -88,29 +95,32 @@ impl Handle {
         answer.await.map_err(|_| STOPPING)?
     }
 
-    /// The node's condition.
+    /// Returns the node's current status.
     pub async fn status(&self) -> Result<Status, String> {
         self.ask(Command::Status).await
     }
 
-    /// The shards that this broker cannot load, and that are certain to have no topic of `tenant/namespace`.
+    /// Returns the shards that this broker cannot load and that definitely have no topic in
+    /// `namespace` (`tenant/namespace`).
     pub async fn stuck_without(&self, namespace: String) -> Result<Vec<u32>, String> {
         self.ask(|reply| Command::StuckWithout(namespace, reply))
             .await
     }
 
-    /// Takes the lock. A broker must not ask for it twice at once.
+    /// Acquires the cluster-wide metadata lock. A broker must not request the lock twice
+    /// concurrently.
     pub async fn lock(&self) -> Result<Lock, String> {
         self.ask(Command::Lock).await
     }
 
-    /// Gives the cluster the newest format. Returns when the brokers may write it.
+    /// Upgrades the cluster to the newest storage format. Returns once the brokers may write that
+    /// format.
     pub async fn upgrade(&self) -> Result<(), String> {
         self.ask(Command::Upgrade).await
     }
 
-    /// Moves a shard to a broker, or to the least loaded other one. Returns when that broker owns it. Balancing leaves
-    /// the shard there for the grace period.
+    /// Moves a shard to broker `to`, or to the least loaded other broker. Returns once that broker
+    /// owns the shard. Load balancing then leaves the shard there for the grace period.
     pub async fn move_shard(&self, shard: u32, to: Option<BrokerId>) -> Result<(), String> {
         self.ask(|reply| Command::Move(shard, to, reply)).await
     }

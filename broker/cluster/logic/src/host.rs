@@ -1,4 +1,4 @@
-//! What a node needs from its broker.
+//! The interface through which the cluster node calls the rest of its broker.
 
 use bytes::Bytes;
 use vela_object_store::Bucket;
@@ -7,54 +7,62 @@ use crate::metadata::Applied;
 use crate::store::CoordinationStore;
 use crate::{BrokerId, Loaded, View};
 
-/// The broker of a node, and the kinds of its stores.
+/// The broker that runs a cluster node: its callbacks and its store types.
 pub trait Host: 'static {
-    /// The way to the buckets, and the clock.
+    /// The bucket client, which also provides the clock.
     type Bucket: Bucket + 'static;
-    /// The way to etcd.
+    /// The client of the metadata store (etcd or PostgreSQL).
     type CoordinationStore: CoordinationStore + 'static;
 
-    /// Whether all cores make progress. The lease is renewed only then.
+    /// Returns whether all core threads are making progress. The broker's lease is renewed only if
+    /// they are.
     fn is_healthy(&self) -> bool;
 
-    /// The journal has changed its store, and is written on this beat now. See [`Config::beat_ms`].
+    /// Called when the journal has switched stores and now has this write interval. See
+    /// [`Config::beat_ms`].
     fn beat_changed(&self, _beat_ms: u64) {}
 
-    /// See [`Handle::note_called`](crate::Handle::note_called).
+    /// Called after a successful call to another broker. See
+    /// [`Handle::note_called`](crate::Handle::note_called).
     fn called(&self, _broker: BrokerId) {}
 
-    /// Whether another member has answered a call of this broker at its advertised address.
+    /// Returns whether another broker has responded to a call from this broker at its advertised
+    /// address.
     fn has_reached(&self, _broker: BrokerId) -> bool {
         true
     }
 
-    /// Bytes of memory that the whole broker should keep within. Loading shards takes a part of them.
+    /// Returns the memory limit of the whole broker in bytes. Shard loading uses a fraction of this
+    /// limit.
     fn memory(&self) -> u64 {
         u64::MAX
     }
 
-    /// The members or the owners have changed.
+    /// Called when the cluster membership or the shard ownership has changed.
     fn view_changed(&self, view: View);
 
-    /// These shards cannot be served until an object is back or a repair has run, so nobody should wait for them.
+    /// Reports the shards that cannot be served until a missing object reappears or a repair has
+    /// run. Requests should not wait for these shards.
     fn stuck_changed(&self, _shards: &[u32]) {}
 
-    /// A key of metadata has changed, or is seen for the first time. `applied` is to be dropped when all cores go by it.
+    /// Called when a metadata key has changed or is seen for the first time. The host must drop
+    /// `applied` once all cores have applied the change.
     fn metadata_changed(&self, key: &str, value: Option<&Bytes>, applied: Applied);
 
-    /// The broker has a view and all metadata, and may serve. Called once.
+    /// Called once, when the broker has the cluster view and all metadata, and may start serving.
     fn joined(&self);
 
-    /// Gives a shard to a core.
+    /// Assigns a loaded shard to a core.
     fn attach(&self, shard: Loaded);
 
-    /// Has a shard drained and its log closed. Repeated until that has happened.
+    /// Asks the host to drain a shard and close its log. Called repeatedly until the log is closed.
     fn release(&self, shard: u32, to: Option<BrokerId>);
 
-    /// The journal waits for a round and has only its reserve left, or has room again.
+    /// Called when the journal's memory becomes full, so that only its reserve is left until the
+    /// next upload round, and when it has capacity again.
     fn journal_filled(&self, _is_full: bool) {}
 
-    /// The journal has so many bytes in memory now.
+    /// Reports the number of bytes that the journal currently holds in memory.
     fn holds(&self, bytes: u64);
 }
 

@@ -1,4 +1,5 @@
-//! The records of a cluster that a copy is filling. No broker joins it until [`Import::finish`].
+//! Writes the metadata store records of a new cluster that a migration or restore is filling. No
+//! broker can join until [`Import::finish`].
 
 use std::collections::BTreeSet;
 
@@ -17,24 +18,26 @@ use crate::points::{Counter, Point};
 use crate::replica::record;
 use crate::store::{Check, CoordinationStore, Entry, Op, TRANSACTION_OPS_MAX};
 
-/// The key with the token of the copy that the cluster is filled from.
+/// The key that stores the resume token of the copy that fills the cluster.
 const MIGRATION: &str = "migration";
-/// The folders that a copy writes to. The points come first, so that none outlasts its files.
+/// The bucket folders that a copy writes to. Restore points are listed first, so that they are
+/// deleted before their files.
 const FOLDERS: [&str; 3] = ["points", "metadata", SHARD_FOLDERS];
-/// The refusal to fill a cluster that is not new.
+/// The error message for an attempt to fill a cluster that already exists.
 pub const EXISTS: &str = "the cluster exists already in this metadata store. If an earlier run has made it, that copy is complete; \
                           else give the new cluster an empty prefix, and a metadata store that has no keys of this clusterName";
 
-/// A cluster that is being filled from one copy of a data directory or of a restore point.
+/// An import in progress, which fills a new cluster from a data directory or a restore point.
 pub struct Import<'a, E> {
     etcd: &'a E,
-    /// Fails once another run has begun with another copy, or any has finished.
+    /// Transaction checks that fail once another run has started a different copy, or any run has
+    /// finished.
     guard: [Check; 2],
     /// The shards that an earlier run has stored and verified.
     pub done: BTreeSet<u32>,
 }
 
-/// Divides changes into transactions that etcd takes.
+/// Splits `ops` into transactions that stay within etcd's size limits.
 pub(crate) fn transactions(ops: impl Iterator<Item = Op>) -> impl Iterator<Item = Vec<Op>> {
     let mut ops = ops.peekable();
     let len = |op: &Op| match op {
@@ -54,10 +57,10 @@ pub(crate) fn transactions(ops: impl Iterator<Item = Op>) -> impl Iterator<Item 
     })
 }
 
-/// Refuses metadata that a cluster cannot hold.
+/// Rejects metadata that exceeds a cluster's size limits.
 ///
 /// # Errors
-/// A text for the operator.
+/// Returns a message for the operator.
 pub fn check_metadata(metadata: &[(String, Bytes)]) -> Result<(), String> {
     let size = |(key, value): &(String, Bytes)| key.len() + value.len();
     if let Some(entry) = metadata.iter().find(|entry| size(entry) > ENTRY_BYTES_MAX) {
@@ -82,10 +85,12 @@ fn is_being_filled(cluster: &Entry) -> bool {
     record::<ClusterRecord>(cluster).is_some_and(|it| it.migrating)
 }
 
-/// The token of the copy that has begun to fill the cluster; empty if there is none.
+/// Returns the resume token of the unfinished copy into the cluster, or empty bytes if there is no
+/// such copy.
 ///
 /// # Errors
-/// `Refused` if etcd has any other keys; otherwise that of the request.
+/// Returns `Refused` if the metadata store has keys that belong to no unfinished copy, or the error
+/// of a failed request.
 pub async fn unfinished(etcd: &impl CoordinationStore) -> Result<Bytes, Error> {
     etcd.initialize().await.map_err(etcd_error)?;
     let (entries, _) = etcd.read("").await.map_err(etcd_error)?;
@@ -99,11 +104,11 @@ pub async fn unfinished(etcd: &impl CoordinationStore) -> Result<Bytes, Error> {
 }
 
 impl<'a, E: CoordinationStore> Import<'a, E> {
-    /// Continues with the copy that has this token. What was stored of another copy is deleted. `None` if the migration
-    /// of this copy has ended.
+    /// Starts or resumes the copy identified by `token`, and deletes any data of a different copy.
+    /// Returns `None` if this copy has already finished.
     ///
     /// # Errors
-    /// `Refused` if the cluster is in use; otherwise those of the requests.
+    /// Returns `Refused` if the cluster is in use, or the error of a failed request.
     pub async fn begin(
         etcd: &'a E,
         storage: &Client<impl Bucket>,
@@ -143,7 +148,8 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
                 "brokers have used this cluster, so it is not emptied".into(),
             ));
         }
-        // First, so that the other copy adds nothing more, and is not continued with a part of its files.
+        // Invalidate the token first, so that the other copy stops writing and is not resumed with
+        // some of its files deleted.
         import.set_token(Bytes::from_static(b"none")).await?;
         import.empty(storage).await?;
         import.set_token(token).await?;
@@ -164,7 +170,7 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
             self.commit_all(stale.into_iter().map(|it| Op::Delete(it.key)))
                 .await?;
         }
-        // A copy raises the counter before it stores a point.
+        // A copy increments the restore point counter before it stores a restore point.
         let has_point = Counter::read(self.etcd).await? != Counter::default();
         for folder in FOLDERS
             .into_iter()
@@ -183,10 +189,12 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         Ok(())
     }
 
-    /// To be called before an upload, since another copy gives the same names other contents.
+    /// Verifies that this run still owns the import. Must be called before an upload, because
+    /// another copy writes different content under the same names.
     ///
     /// # Errors
-    /// `Refused` if another run has taken the cluster over or finished it; otherwise that of the request.
+    /// Returns `Refused` if another run has taken over or finished the import, or the error of a
+    /// failed request.
     pub async fn check(&self) -> Result<(), Error> {
         self.commit(&[]).await.map(drop)
     }
@@ -204,7 +212,7 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         })
     }
 
-    /// In as many transactions as it takes.
+    /// Commits `ops`, split into as many transactions as needed.
     async fn commit_all(&self, ops: impl Iterator<Item = Op>) -> Result<(), Error> {
         for part in transactions(ops) {
             self.commit(&part).await?;
@@ -212,10 +220,10 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         Ok(())
     }
 
-    /// Records a shard whose files are in the bucket.
+    /// Records a shard whose files have been uploaded to the bucket.
     ///
     /// # Errors
-    /// Those of the request.
+    /// Returns the error of a failed request.
     pub async fn add_shard(&self, manifest: Manifest) -> Result<(), Error> {
         let (key, record) = (
             key(SHARDS, manifest.shard),
@@ -229,10 +237,10 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
             .map(drop)
     }
 
-    /// Stores the metadata, reads it back, and opens the cluster to brokers.
+    /// Stores the metadata, reads it back to verify it, and allows brokers to join the cluster.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Returns the error of a failed request.
     pub async fn finish(
         self,
         record: ClusterRecord,
@@ -242,10 +250,11 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         self.open(record).await
     }
 
-    /// As [`Self::finish`], and the bucket alone can restore the cluster by the time that it opens.
+    /// Like [`Self::finish`], but first stores restore points, so that the cluster can be restored
+    /// from the bucket alone as soon as brokers may join.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Returns the error of a failed request.
     pub async fn finish_with_point(
         self,
         storage: &Client<impl Bucket>,
@@ -261,12 +270,14 @@ impl<'a, E: CoordinationStore> Import<'a, E> {
         if !invariant!(lacking.is_none(), "{record:?} would open with {lacking:?}") {
             return Err(Error::Local("not every shard was uploaded".into()));
         }
-        // Format 1 has no points. An earlier build has begun such a copy.
+        // Format 1 has no restore points. A copy has that format only if an earlier build started
+        // it.
         if record.allows(Feature::RestorePoints) {
             point.cluster.format = record.format;
             point.cluster.migrating = false;
             let mut counter = Counter::read(self.etcd).await?;
-            // Two, as a cluster always keeps: the loss of one object must not cost everything.
+            // Store two restore points, the minimum that a cluster keeps, so that losing one object
+            // does not lose everything.
             for _ in 0..2 {
                 counter.number += 1;
                 self.commit(&[counter.put()]).await?;

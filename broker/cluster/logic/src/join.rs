@@ -1,4 +1,5 @@
-//! What a start checks before it joins: that the store is safe, and that etcd and the buckets belong together.
+//! Startup checks before a broker joins: the object store must support atomic creation, and the
+//! metadata store and the buckets must belong to the same cluster.
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -10,30 +11,33 @@ use crate::format::{CLUSTER, ClusterRecord, JOURNAL, META, SHARD_FOLDERS, STARTS
 use crate::store::{Check, CoordinationStore, Op, StoreError};
 use crate::{generation, points, rollback};
 
-/// Names for which writers race, and the writers for each.
+/// The number of object names that the atomic-create test uses, and the number of concurrent
+/// writers per name.
 const RACES: u64 = 4;
 const RACERS: u8 = 4;
-/// The folder of a backup's writers.
+/// The bucket folder in which a single broker's backup records its writers.
 const BACKUP_WRITERS: &str = "writers";
 const MARK_REMEDY: &str =
     "`vela repair --storage-url URL --metadata-store-url ETCD` stores it again";
-/// Why a start is refused if etcd has no record of the bucket's cluster.
+/// The error message for a startup where the metadata store has no record of the bucket's cluster.
 const UNKNOWN: &str = "the bucket belongs to a cluster that the metadata store does not know: check metadataStoreUrl and clusterName, \
                        or give a new cluster an empty prefix. If the metadata store has lost its data, fill it with `vela restore`";
 
-/// What a cluster is made with if there is none yet.
+/// The parameters for creating the cluster if it does not exist yet.
 #[derive(Clone, Debug)]
 pub struct Founding {
-    /// Its record.
+    /// The record of the new cluster.
     pub record: ClusterRecord,
-    /// Its first keys of metadata.
+    /// The initial metadata keys and values.
     pub metadata: Vec<(String, Bytes)>,
 }
 
-/// Lets writers race to create the same objects. `nonce` sets these apart from those of other starts.
+/// Tests that conditional creation is atomic, by letting concurrent writers create the same
+/// objects. `nonce` makes the object names unique to this startup.
 ///
 /// # Errors
-/// `Refused` if more than one wins, since a fence would not hold in that store; otherwise those of the requests.
+/// Returns `Refused` if more than one writer succeeds, because fencing would be unsafe in that
+/// store. Otherwise returns the error of a failed request.
 pub async fn test_store(bucket: &Client<impl Bucket>, nonce: u64) -> Result<(), Error> {
     let names: Vec<_> = (0..RACES)
         .map(|race| format!("tests/{nonce:016x}-{race}"))
@@ -101,10 +105,10 @@ pub(crate) async fn read_starts(etcd: &impl CoordinationStore) -> Result<u64, Er
     Ok(value.and_then(|value| parse_starts(&value)).unwrap_or(0))
 }
 
-/// The cluster's record in etcd.
+/// Reads the cluster's record from the metadata store.
 ///
 /// # Errors
-/// `Refused` if there is none, or this build does not know its format.
+/// Returns `Refused` if there is no record, or if this build does not support its format.
 pub async fn read_record(etcd: &impl CoordinationStore) -> Result<ClusterRecord, Error> {
     match read_key(etcd, CLUSTER).await?.map(ClusterRecord::decode) {
         Some(Ok(record)) => record.check_known().map(|()| record),
@@ -118,7 +122,8 @@ pub(crate) async fn has_objects(bucket: &Client<impl Bucket>, folder: &str) -> R
     Ok(has_any)
 }
 
-/// The id of the cluster that a bucket belongs to.
+/// Reads the id of the cluster that a bucket belongs to. Returns `None` if the bucket has no
+/// cluster marker.
 pub(crate) async fn read_id(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
     let get = async || {
         let content = object::decode(CLUSTER, 0, &bucket.get(CLUSTER, None).await?)?;
@@ -130,7 +135,7 @@ pub(crate) async fn read_id(bucket: &Client<impl Bucket>) -> Result<Option<u64>,
     }
 }
 
-/// Marks a bucket as the cluster's, unless it is marked.
+/// Writes the cluster's marker object to a bucket, unless the bucket already has a marker.
 async fn mark(bucket: &Client<impl Bucket>, record: &ClusterRecord) -> Result<(), Error> {
     let public = ClusterRecord {
         secret: Bytes::new(),
@@ -147,7 +152,8 @@ async fn mark(bucket: &Client<impl Bucket>, record: &ClusterRecord) -> Result<()
     }
 }
 
-/// Marks a bucket again whose mark is lost or damaged. Returns whether it was.
+/// Rewrites a bucket's cluster marker if the marker is lost or damaged. Returns whether it was
+/// rewritten.
 pub(crate) async fn restore_mark(
     bucket: &Client<impl Bucket>,
     record: &ClusterRecord,
@@ -161,7 +167,8 @@ pub(crate) async fn restore_mark(
     mark(bucket, record).await.map(|()| true)
 }
 
-/// Makes the cluster, unless the buckets have the data of one whose marks are lost.
+/// Creates the cluster, unless the buckets contain data of an existing cluster whose marker objects
+/// are lost.
 async fn found<B: Bucket>(
     etcd: &impl CoordinationStore,
     storage: &Client<B>,
@@ -189,17 +196,20 @@ async fn found<B: Bucket>(
         .map_err(etcd_error)
 }
 
-/// The record of the cluster, which is made if etcd and the buckets are new.
+/// Returns the cluster's record, and first creates the cluster if the metadata store and the
+/// buckets are new.
 ///
 /// # Errors
-/// `Refused` if they do not belong together. `Local` if etcd does not answer; otherwise those of the buckets.
+/// Returns `Refused` if the stores belong to different clusters, `Local` if the metadata store is
+/// unavailable, or the error of a bucket request.
 pub async fn found_or_read<B: Bucket>(
     etcd: &impl CoordinationStore,
     storage: &Client<B>,
     journal: &Client<B>,
     founding: &Founding,
 ) -> Result<ClusterRecord, Error> {
-    // The buckets first: whatever they have, etcd had before.
+    // Read the buckets first: a cluster is recorded in the metadata store before its buckets are
+    // marked.
     let read = async |bucket| match read_id(bucket).await {
         Err(error @ Error::Damaged(_)) => Err(Error::Refused(format!("{error}: {MARK_REMEDY}"))),
         outcome => outcome,
@@ -215,7 +225,8 @@ pub async fn found_or_read<B: Bucket>(
     let is_changed = record.journal_url != founding.record.journal_url;
     let may_change = is_changed && record.allows(Feature::Detours);
     for (id, bucket) in ids.iter_mut().zip([storage, journal]) {
-        // A broker registers only after it has seen both marks.
+        // A broker registers only after seeing both bucket markers, so a marker is missing
+        // legitimately only before the first registration.
         if id.is_none() && starts == 0 {
             mark(bucket, &record).await?;
         }

@@ -1,12 +1,15 @@
-//! Writing a broker's journal: the blocks and manifests of all its shards, in numbered objects.
+//! Writes a broker's journal: the log blocks and manifests of all its shards, in numbered objects.
 //!
-//! An object is created only if it is absent, and counts when it and all before it are stored. So once somebody has put
-//! a fence at a number, nothing from that number on is ever committed.
+//! An object is created only if it does not exist, and is committed once it and all earlier objects
+//! are stored. After another process has put a fence at some number, no object from that number on
+//! can be committed.
 //!
-//! The journal also has the metadata, for a restore without etcd. Changes go ahead of all blocks that wait, even when the
-//! journal is full, so no message is committed before its schema.
+//! The journal also contains the metadata, so that a restore does not need the metadata store.
+//! Metadata changes are written ahead of all queued blocks, even when the journal is full, so no
+//! message is committed before its schema.
 //!
-//! During a [`detour`] the blocks go to a faster store, and the bucket gets all the rest within a second.
+//! During a [`detour`], blocks go to a faster store such as PostgreSQL, where the objects are
+//! called *rows*. The bucket receives everything else within a second.
 
 mod backlog;
 mod changes;
@@ -42,32 +45,38 @@ use crate::rounds::Rounds;
 use crate::shard::Shard;
 use crate::tasks::{Limit, Signal};
 
-/// Objects that may be under way beyond the committed ones. The fence relies on it, so it is a part of the format.
+/// Maximum number of in-flight objects beyond the committed ones. Fencing relies on this value, so
+/// it is part of the storage format.
 pub(crate) const WINDOW: u64 = 8;
-/// Bytes of blocks in an object, about; and no more than an eighth of what the journal may hold.
+/// Approximate size in bytes of the blocks in one object. Also limited to an eighth of the
+/// journal's memory limit.
 const OBJECT_BYTES: u64 = 8 << 20;
-/// A full journal takes this part more. The cores read no floods then, so it is left to those who send little.
+/// A full journal accepts an extra `1 / RESERVE_PART` of its memory limit. The cores then stop
+/// reading from high-volume producers, so the reserve goes to low-volume producers.
 const RESERVE_PART: u64 = 8;
-/// No object is larger, whatever its last block.
+/// Hard upper bound on the size of a journal object in bytes, however large its last block is.
 pub(crate) const OBJECT_BYTES_MAX: u64 = 1 << 30;
-/// Time between two empty objects that look for a fence.
+/// Interval in milliseconds between the empty objects that are written to detect a fence.
 pub(crate) const PROBE_MS: u64 = 1000;
-/// Within this time an object follows a change of metadata or a commit of blocks, milliseconds. Only a later object
-/// shows that one was committed, so until then its loss would look like the journal's end.
+/// Maximum delay in milliseconds until another object follows a metadata change or a commit of
+/// blocks. Only a later object proves that an object was committed. Until then, losing the object
+/// would look like the end of the journal.
 const FOLLOW_MS: u64 = 1000;
 
-/// An object that is not committed.
+/// An in-flight journal object that is not committed yet.
 struct Write {
     began_ms: u64,
     attempts: Attempts,
     is_stored: bool,
     load: Load,
-    /// The last [`Journal::flush`] that it serves.
+    /// The ticket of the last [`Journal::flush`] that this object completes.
     flush: u64,
     detour: Option<Detour>,
-    /// When the oldest row with blocks was sent that it is the first to count.
+    /// The send time of the oldest row with blocks that this object is the first to record as
+    /// committed.
     counts_since_ms: Option<u64>,
-    /// With it the journal has the metadata up to this revision; 0 if it ends no batch.
+    /// The metadata revision up to which the journal is complete with this object, or 0 if the
+    /// object completes no batch of changes.
     revision: u64,
 }
 
@@ -76,39 +85,42 @@ struct State {
     backlog: Backlog,
     rows: Rows,
     flushes: Tickets,
-    /// The next object is wanted even if it is empty.
+    /// Whether the next object must be written even if it is empty.
     is_wanted: bool,
-    /// It does not wait for the beat.
+    /// Whether the next object must be written without waiting for the write interval.
     is_urgent: bool,
-    /// It is wanted from this time on.
+    /// The time at which another object must be written, even if it is empty.
     due_ms: Option<u64>,
-    /// No further object is written.
+    /// Whether the journal is closed, so that no further object is written.
     is_closed: bool,
     metadata: Changes,
-    /// The committed objects have the metadata up to this revision.
+    /// The metadata revision up to which the committed objects are complete.
     revision: u64,
-    /// The last manifest of each shard in them.
+    /// The latest manifest of each shard in the committed objects.
     manifests: BTreeMap<u32, Manifest>,
     probed_ms: u64,
-    /// The objects before this one are committed.
+    /// All objects below this number are committed.
     committed: u64,
-    /// Those from `committed` on.
+    /// The in-flight objects, starting with number `committed`.
     writes: VecDeque<Write>,
-    /// The objects before this one are not needed any more.
+    /// Objects below this number are no longer needed.
     first: u64,
-    /// Bytes of blocks in the objects and rows that are not let go.
+    /// Bytes of blocks that are held in memory, in objects and rows that no upload round has
+    /// released yet.
     held: u64,
-    /// Those of them in committed objects.
+    /// The part of `held` that belongs to committed objects, in bytes.
     held_committed: u64,
-    /// When the first of those was committed.
+    /// The start time of the oldest committed write whose blocks are still held in memory.
     held_since_ms: Option<u64>,
-    /// What the host was last told.
+    /// Whether the journal was last reported to the host as full.
     is_full: bool,
-    /// Since when floods wait for a round.
+    /// The time since which the journal has been full, so that high-volume producers wait for an
+    /// upload round.
     full_since_ms: Option<u64>,
-    /// How much of that time went to rounds that failed.
+    /// Milliseconds spent on failed upload rounds while the journal was full.
     wasted_ms: u64,
-    /// When an object was last committed, or the bucket has last shown that the oldest write is only slow.
+    /// The time of the last progress: an object was committed, or a ping showed that the bucket is
+    /// reachable and only slow.
     progress_ms: u64,
     times: Times,
 }
@@ -129,13 +141,15 @@ impl State {
         self.committed + self.writes.len() as u64
     }
 
-    /// When the oldest committed row with blocks was sent that no committed object counts.
+    /// Returns the send time of the oldest committed row with blocks that no committed bucket
+    /// object records yet.
     fn uncounted_since_ms(&self) -> Option<u64> {
         let under_way = self.writes.iter().find_map(|it| it.counts_since_ms);
         under_way.or(self.rows.uncounted_since_ms)
     }
 
-    /// Bytes of the blocks that wait, unless they wait for a round.
+    /// Returns the bytes of queued blocks, or 0 if the journal's memory is exhausted and the blocks
+    /// must wait for an upload round.
     fn admitted_bytes(&self, config: &Config) -> u64 {
         match self.held < config.held_bytes + config.held_bytes / RESERVE_PART {
             true => self.backlog.bytes(),
@@ -148,7 +162,8 @@ impl State {
         is_full || self.held_committed >= config.held_bytes / 2
     }
 
-    /// The load of the next object or row, with about so many bytes of blocks if the journal has room.
+    /// Takes the payload of the next object or row from the backlog, with about `most` bytes of
+    /// blocks if the journal has capacity.
     fn take_load<H: Host>(&mut self, node: &Node<H>, most: u64, now_ms: u64) -> Load {
         let most = most.min(self.admitted_bytes(&node.config));
         let load = self.backlog.take(&node.shards.borrow(), most);
@@ -160,7 +175,8 @@ impl State {
         load
     }
 
-    /// Tells the shards that their blocks are committed. Returns whether a task of the node may wait for this load.
+    /// Notifies the shards that the blocks in `load` are committed. Returns whether a task of the
+    /// node may be waiting for this commit.
     fn commit_load(&mut self, load: &Load, began_ms: u64) -> bool {
         let mut is_awaited = self.backlog.tickets.serve(load.ticket);
         self.held_committed += load.bytes;
@@ -176,7 +192,7 @@ impl State {
     }
 }
 
-/// The committed part of the journal at the beginning of a round.
+/// The committed position of the journal at the start of an upload round.
 #[derive(Clone, Copy)]
 pub(crate) struct Cut {
     pub(crate) number: u64,
@@ -187,13 +203,15 @@ pub(crate) struct Cut {
 #[derive(Default)]
 pub(crate) struct Journal {
     state: RefCell<State>,
-    /// There may be something to write.
+    /// Notified when there may be an object to write to the bucket.
     work: Signal,
-    /// The same for rows.
+    /// Notified when there may be a row to write to the fast store.
     row_work: Signal,
-    /// Held for as long as there may be rows.
+    /// Held by the task that switches stores, for as long as the journal may have rows in the fast
+    /// store.
     switch: Limit,
-    /// Objects were committed, or let go, or a round was asked for or published.
+    /// Notified when objects are committed or released, or when an upload round is requested or
+    /// published.
     pub(crate) progress: Signal,
     pub(crate) rounds: Rounds,
 }
@@ -205,7 +223,8 @@ impl Journal {
         self.notify_writer(&state);
     }
 
-    /// Tells the host if the journal has become full, counting the blocks that wait, or has room again.
+    /// Notifies the host when the journal's memory becomes full, including queued blocks, or has
+    /// capacity again.
     pub(crate) fn report_room<H: Host>(&self, node: &Node<H>) {
         let mut state = self.state.borrow_mut();
         let is_full = state.held + state.backlog.bytes() >= node.config.held_bytes;
@@ -217,7 +236,8 @@ impl Journal {
         }
     }
 
-    /// Wakes the task that takes the backlog.
+    /// Wakes the writer task that currently consumes the backlog: that of the fast store or that of
+    /// the bucket.
     fn notify_writer(&self, state: &State) {
         match state.rows.is_open() {
             true => self.row_work.notify(),
@@ -225,27 +245,30 @@ impl Journal {
         }
     }
 
-    /// Has the manifests of these shards written, before any block that is appended later. Returns a ticket.
+    /// Schedules the manifests of `shards` to be written before any block that is appended later.
+    /// Returns a ticket for awaiting the commit.
     pub(crate) fn note_manifests(&self, shards: impl IntoIterator<Item = u32>) -> u64 {
         let mut state = self.state.borrow_mut();
         self.notify_writer(&state);
         state.backlog.note_manifests(shards)
     }
 
-    /// The same, and returns when they are committed. Whoever takes over has them then.
+    /// Writes the manifests of `shards` and waits until they are committed, so that a takeover will
+    /// find them.
     pub(crate) async fn commit_manifests(&self, shards: impl IntoIterator<Item = u32>) {
         let ticket = self.note_manifests(shards);
         let is_served = || self.state.borrow().backlog.tickets.is_served(ticket);
         self.progress.until(is_served).await;
     }
 
-    /// Has an object written to the bucket, even if it is empty.
+    /// Requests that an object be written to the bucket, even if it is empty.
     pub(crate) fn want_object(&self) {
         self.state.borrow_mut().is_wanted = true;
         self.work.notify();
     }
 
-    /// Returns when the bucket has the metadata and the state of the detour as they are now.
+    /// Waits until the bucket has the current metadata and the current state of the fast store
+    /// (detour).
     pub(crate) async fn flush(&self) {
         let ticket = self.state.borrow_mut().flushes.issue();
         self.state.borrow_mut().is_urgent = true;
@@ -254,14 +277,16 @@ impl Journal {
         self.progress.until(is_served).await;
     }
 
-    /// The number of committed objects, and the last manifests in them of the shards that the broker still has.
+    /// Returns the number of committed objects, and the latest committed manifest of each shard for
+    /// which `has` returns true.
     pub(crate) fn committed_manifests(&self, has: impl Fn(u32) -> bool) -> (u64, Vec<Manifest>) {
         let mut state = self.state.borrow_mut();
         state.manifests.retain(|shard, _| has(*shard));
         (state.committed, state.manifests.values().cloned().collect())
     }
 
-    /// These keys of the replica's metadata have changed at these revisions. `is_whole`: any other may have, too.
+    /// Records that these metadata keys changed at these revisions. If `is_whole` is set, any other
+    /// key may have changed too.
     pub(crate) fn note_metadata<'a>(
         &self,
         keys: impl Iterator<Item = (&'a str, u64)> + Clone,
@@ -281,8 +306,8 @@ impl Journal {
         self.work.notify();
     }
 
-    /// Returns when a change of metadata that was noted is in the bucket. An admin call makes its changes one after another,
-    /// so they do not wait for the beat.
+    /// Waits until the recorded metadata change at `revision` is in the bucket. The write skips the
+    /// write interval, because an admin call makes its changes sequentially.
     pub(crate) async fn commit_metadata(&self, revision: u64) {
         if !self.state.borrow().metadata.is_empty() {
             self.state.borrow_mut().is_urgent = true;
@@ -292,7 +317,8 @@ impl Journal {
         self.progress.until(is_committed).await;
     }
 
-    /// Has an object written now and then, although there may be nothing to write.
+    /// Requests an object, possibly empty, to detect a fence or a bucket outage. Rate-limited to
+    /// one per `PROBE_MS`.
     pub(crate) fn probe(&self, now_ms: u64) {
         let mut state = self.state.borrow_mut();
         if now_ms >= state.probed_ms + PROBE_MS && state.writes.is_empty() {
@@ -309,7 +335,8 @@ impl Journal {
         self.state.borrow().first
     }
 
-    /// The detour as of the last committed object in the bucket.
+    /// Returns the state of the fast store (detour) as recorded by the last committed object in the
+    /// bucket.
     pub(crate) fn stated_detour(&self) -> Option<Detour> {
         self.state.borrow().rows.stated()
     }
@@ -322,13 +349,15 @@ impl Journal {
             .map_or(0, |write| now_ms - write.began_ms)
     }
 
-    /// For how long the writes, or the rounds that publishes wait for, have made no progress. Slow ones make some.
+    /// Returns for how many milliseconds the journal writes, or the upload rounds that block
+    /// publishes, have made no progress. Slow writes count as progress.
     pub(crate) fn stalled_ms(&self, now_ms: u64) -> u64 {
         let state = self.state.borrow();
         let writes = self
             .wait_ms(now_ms)
             .min(now_ms.saturating_sub(state.progress_ms));
-        // A round has far more requests that can fail.
+        // Discount failed upload rounds, because a round has far more requests that can fail than a
+        // write.
         writes.max(state.wasted_ms / WINDOW)
     }
 
@@ -348,13 +377,14 @@ impl Journal {
         }
     }
 
-    /// Whether the blocks in memory call for a round.
+    /// Returns whether enough blocks are held in memory to start an upload round.
     pub(crate) fn is_large(&self, config: &Config) -> bool {
         self.state.borrow().is_large(config)
     }
 
-    /// All blocks before the cut are in segments, and the manifests are committed. Returns when the bucket has those,
-    /// and needs no row before the cut.
+    /// Releases the rows before `cut`, and waits until the bucket has the manifests and no longer
+    /// refers to those rows. Requires that all blocks before `cut` are in segments and the
+    /// manifests are committed.
     pub(crate) async fn release_rows(&self, cut: Cut) {
         if self.state.borrow().rows.is_needed() {
             self.state.borrow_mut().rows.note_uploaded(cut.row);
@@ -366,7 +396,8 @@ impl Journal {
         self.state.borrow().held_since_ms
     }
 
-    /// All blocks before the cut are in segments, and all manifests after it.
+    /// Releases the journal's memory and objects before `cut`. Requires that all blocks before
+    /// `cut` are in segments, and that all manifests were written again after `cut`.
     pub(crate) fn let_go(&self, cut: Cut, began_ms: u64) {
         let mut state = self.state.borrow_mut();
         let (number, held) = (cut.number, state.first..=state.committed);
@@ -394,7 +425,7 @@ fn object_bytes(config: &Config) -> u64 {
     OBJECT_BYTES.min(config.held_bytes / 8).max(1)
 }
 
-/// Writes the objects in the bucket.
+/// Runs the task that writes the journal's objects to the bucket.
 pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
     let (journal, config) = (&node.journal, &node.config);
     let (most, mut pace) = (object_bytes(config), Pace::new(config.beat_ms));
@@ -428,7 +459,7 @@ pub(crate) async fn write<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Asks for an object when one is due, and none has been written for another reason.
+/// Requests a follow-up object at `due_ms`, unless another object has been written by then.
 async fn follow_up<H: Host>(node: Rc<Node<H>>) {
     let journal = &node.journal;
     let due = || journal.state.borrow().due_ms;
@@ -444,7 +475,8 @@ async fn follow_up<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Ends the journal of a broker that has no shards any more, after its detour. Returns the number of its fence.
+/// Closes the journal of a broker that has no shards left, after it has stopped using the fast
+/// store. Returns the number of the fence that ends the journal.
 pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
     let journal = &node.journal;
     detour::until_ended(node).await;
@@ -457,8 +489,8 @@ pub(crate) async fn close<H: Host>(node: &Node<H>) -> Result<u64, Error> {
     Ok(end)
 }
 
-/// Begins the next object, with about so many bytes of metadata, and as many of blocks if the journal has room. Returns
-/// its number and its content.
+/// Builds the next object with about `most` bytes of metadata, and as many bytes of blocks if the
+/// journal has capacity. Returns the object's number and content.
 fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
     let mut state = node.journal.state.borrow_mut();
     let (number, began_ms) = (state.next(), node.now());
@@ -495,12 +527,14 @@ fn build<H: Host>(node: &Node<H>, most: u64) -> (u64, Bytes) {
     (number, content)
 }
 
-/// After a broken invariant nothing more is confirmed. Whoever takes over goes by what the bucket has.
+/// Stops the node after a violated invariant, so that no further write is confirmed. The takeover
+/// then relies only on the bucket's content.
 pub(crate) fn give_up<H: Host>(node: &Node<H>) {
     node.end(End::Fenced("its journal has broken an invariant".into()));
 }
 
-/// An object is stored. Commits those that have no gap before them now; true if there are any.
+/// Marks object `number` as stored, and commits all objects that no longer have a gap before them.
+/// Returns whether any object was committed.
 fn commit<H: Host>(node: &Node<H>, number: u64) -> bool {
     let mut state = node.journal.state.borrow_mut();
     let before = state.committed;

@@ -1,6 +1,8 @@
-//! The work of the oldest broker: giving shards to brokers, and taking over from dead ones.
+//! The tasks of the leader, which is the oldest live broker: assigning shards to brokers, and
+//! taking over from dead brokers.
 //!
-//! Every change is a compare-and-set, so a broker that wrongly takes itself for the leader does no harm.
+//! Every change is a compare-and-set, so a broker that wrongly considers itself the leader does no
+//! harm.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,18 +19,21 @@ use crate::replica::{Replica, Stored};
 use crate::store::{Check, CoordinationStore, Op, StoreError, TRANSACTION_OPS_MAX};
 use crate::{BrokerId, take_over};
 
-/// Time between two looks at the load while the members stay the same, milliseconds.
+/// Interval between load balancing passes while the membership is unchanged, in milliseconds.
 const BALANCE_MS: u64 = 60_000;
-/// Time between two looks at a broker that was not reached yet, milliseconds.
+/// Interval for rechecking a broker that has not been reached yet, in milliseconds.
 const REACH_MS: u64 = 100;
-/// Time between two sweeps of the journals of brokers that have ended, milliseconds.
+/// Interval between cleanups of the journals of terminated brokers, in milliseconds.
 const SWEEP_MS: u64 = 600_000;
-/// Leases after which one more broker tries a take-over that needs another store than the storage.
+/// Number of lease periods after which one more broker attempts a takeover that needs a store other
+/// than the storage bucket.
 const STAND_IN_LEASES: u64 = 2;
-/// Shard records in one transaction: a manifest has some KiB at most, and etcd takes 1.5 MiB.
+/// Maximum number of shard records per transaction. A manifest has at most a few KiB, and etcd
+/// accepts requests of 1.5 MiB.
 const RECORDS_MAX: usize = TRANSACTION_OPS_MAX / 2;
 
-/// The shards as balancing sees them. Those of a dead broker are left out until they are taken over.
+/// Returns the shards as input for load balancing. The shards of a dead broker are omitted until
+/// they are taken over.
 pub(crate) fn items(replica: &Replica, is_movable: impl Fn(&ShardRecord) -> bool) -> Vec<Item> {
     let item = |(record, _): &Stored<ShardRecord>| {
         let (shard, is_free) = (record.manifest.shard, record.owner == 0);
@@ -55,7 +60,8 @@ pub(crate) fn items(replica: &Replica, is_movable: impl Fn(&ShardRecord) -> bool
     replica.records().filter_map(item).collect()
 }
 
-/// Replaces shard records, each if it still has its revision. The outcome is that of the last transaction.
+/// Replaces shard records by compare-and-set on their revisions. Returns the outcome of the last
+/// transaction.
 pub(crate) async fn commit_records(
     etcd: &impl CoordinationStore,
     records: &[Stored<ShardRecord>],
@@ -78,8 +84,8 @@ pub(crate) async fn commit_records(
     Ok(outcome)
 }
 
-/// The brokers to give shards to: those that clients can be expected to reach, or all if there is no such broker. After
-/// a restart, DNS may have a broker's old address for a while.
+/// Returns the brokers that may receive shards: the brokers that clients can probably reach, or all
+/// brokers if none qualifies. After a restart, DNS may return a broker's old address for a while.
 pub(crate) fn candidates<H: Host>(node: &Node<H>, replica: &Replica) -> Vec<BrokerId> {
     let is_reached = |id: &BrokerId| {
         let has_shard = || replica.records().any(|(record, _)| record.owner == *id);
@@ -89,7 +95,7 @@ pub(crate) fn candidates<H: Host>(node: &Node<H>, replica: &Replica) -> Vec<Brok
     if reached.is_empty() { others } else { reached }
 }
 
-/// The records that give out free shards and begin moves.
+/// Returns the updated shard records that assign unowned shards and start moves.
 fn changes(
     replica: &Replica,
     takers: &[BrokerId],
@@ -116,13 +122,14 @@ fn changes(
         .collect()
 }
 
-/// Whether every shard is at a broker that is going to keep it.
+/// Returns whether every shard is owned by a broker that will keep it.
 fn is_settled(replica: &Replica) -> bool {
     (replica.records())
         .all(|(record, _)| replica.takes_shards(record.owner) && replica.next(record).is_none())
 }
 
-/// Gives out the shards that need a broker at once, and balances when the members have changed or once a minute.
+/// Runs the leader's assignment loop: assigns unowned shards immediately, and rebalances after a
+/// membership change or once a minute.
 pub(crate) async fn lead<H: Host>(node: Rc<Node<H>>) {
     let (mut balanced_among, mut due) = (Vec::new(), 0);
     loop {
@@ -157,10 +164,12 @@ pub(crate) async fn lead<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// How many brokers try to take a journal over before this one does; `None` if it never does.
+/// Returns how many other brokers attempt the takeover of `journal` before this broker, or `None`
+/// if this broker never attempts it.
 ///
-/// A leader keeps its lease without the store of `journalUrl`, and may lack the password of another broker's. So those
-/// that are set to the same stores as the journal stand in, the oldest first.
+/// The leader keeps its lease even without access to the `journalUrl` store, and may lack the
+/// password for another broker's store. Brokers that are configured with the same stores as the
+/// journal therefore act as fallbacks, oldest first.
 fn turn(replica: &Replica, me: BrokerId, journal: &JournalRecord) -> Option<u64> {
     if replica.leader() == Some(me) {
         return Some(0);
@@ -177,7 +186,7 @@ fn turn(replica: &Replica, me: BrokerId, journal: &JournalRecord) -> Option<u64>
     place.filter(|_| !is_for_leader).map(|it| it as u64)
 }
 
-/// Takes over from each broker whose lease has ended.
+/// Takes over the journal and shards of each broker whose lease has expired.
 pub(crate) async fn take_over_all<H: Host>(node: Rc<Node<H>>) {
     let (running, mut sweep_ms) = (
         Rc::new(RefCell::new(BTreeSet::new())),

@@ -1,7 +1,8 @@
-//! Registering a broker, and keeping its lease.
+//! Registers a broker in the metadata store and renews its lease.
 //!
-//! The lease only says when others may take over. What makes that safe is the fence, so a broker whose lease has ended
-//! goes on for as long as its journal takes writes, and registers again if nobody has begun to take over.
+//! The lease only determines when other brokers may take over. Safety comes from the journal's
+//! fence. A broker whose lease has expired therefore keeps serving while its journal accepts
+//! writes, and registers again if no takeover has begun.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -21,29 +22,32 @@ use crate::store::{self, Check, CoordinationStore, Op, StoreError};
 use crate::tasks::Limit;
 use crate::{BrokerId, metadata, rollback};
 
-/// Renewals in the time of a lease.
+/// Number of renewals per lease period.
 const RENEWALS: u64 = 5;
-/// Renewals under way. Further ones are left out.
+/// Maximum number of in-flight renewals. Further renewals are skipped.
 const RENEWALS_MAX: usize = 64;
-/// A journal that has taken no write for so long costs the lease, milliseconds. Other brokers may reach the bucket.
+/// The broker stops renewing its lease when its journal has made no progress for this many
+/// milliseconds, because other brokers may still reach the bucket.
 const STALL_MS: u64 = 5000;
-/// The most time that other brokers get to notice that the bucket is back, milliseconds.
+/// Maximum time in milliseconds that other brokers are given to notice that the bucket is available
+/// again.
 pub(crate) const RECOVERY_MS: u64 = 20_000;
 
 #[derive(Default)]
 pub(crate) struct Lease {
     pub(crate) id: Cell<store::Lease>,
-    /// When it was last known to run.
+    /// The last time at which the lease was known to be valid.
     confirmed_ms: Cell<u64>,
-    /// Since when etcd has been asked, and has given no good answer.
+    /// The time since which requests to the metadata store have had no successful response.
     unanswered_since_ms: Cell<Option<u64>>,
     renewals: Limit,
-    /// Held while the lease or the broker's keys are made anew.
+    /// Held while the lease or the broker's keys are being recreated.
     repairs: Limit,
-    /// After trouble of its own a broker takes nothing over until then: the others may have had the same.
+    /// After its own connectivity problems, a broker starts no takeover until this time, because
+    /// other brokers may have had the same problems.
     cautious_until_ms: Cell<u64>,
     pub(crate) leaving: Cell<bool>,
-    /// The broker has no shards and needs no journal any more.
+    /// Whether the broker has given up all shards and no longer needs its journal.
     pub(crate) has_closed: Cell<bool>,
 }
 
@@ -84,7 +88,8 @@ fn put_record<H: Host>(node: &Node<H>, id: BrokerId) -> Op {
     )
 }
 
-/// Whether nobody would look for this broker's journal where it is about to write it.
+/// Returns whether the cluster has stopped using the bucket that this broker is about to write its
+/// journal to, so that no takeover would find the journal.
 async fn is_bucket_given_up<H: Host>(node: &Node<H>) -> Result<bool, StoreError> {
     let Some(url) = node.journal_url.get().filter(|it| !it.is_empty()) else {
         return Ok(false);
@@ -94,8 +99,9 @@ async fn is_bucket_given_up<H: Host>(node: &Node<H>) -> Result<bool, StoreError>
     Ok(cluster.is_none_or(|it| it.journal_url != *url))
 }
 
-/// Takes the next broker id. `None`: another broker was first. An attempt whose outcome is unknown may leave a broker
-/// without a process, which is then treated as a predecessor.
+/// Registers under the next broker id. Returns `None` if another broker took that id first. An
+/// attempt with an unknown outcome may leave a registration without a process, which is then
+/// treated as an earlier instance of this broker.
 async fn take_id<H: Host>(
     node: &Node<H>,
     keeps_files: bool,
@@ -129,12 +135,13 @@ async fn take_id<H: Host>(
     Ok(node.etcd.commit(&checks, &ops).await?.map(|_| id))
 }
 
-/// Returns when the broker has an id.
+/// Registers the broker, retrying until it has an id.
 pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
     let attempt = async |was_away: bool| {
         let cluster = Box::pin(rollback::connect(node)).await?;
         node.etcd.guard().generation.set(cluster.generation);
-        // It may have been restored since the start has checked it.
+        // After an outage, check again: the metadata store may have been restored from a backup
+        // since the startup check.
         if was_away {
             let own_url = node.journal_url.get().unwrap_or(&cluster.journal_url);
             rollback::check_start(&node.etcd, &node.bucket, &cluster, own_url).await?;
@@ -142,7 +149,8 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
         let began = node.now();
         let outcome = take_id(node, cluster.allows(Feature::RestorePoints)).await;
         outcome.map_err(|error| match error {
-            // After a slow attempt etcd may only have refused the lease, which has ended.
+            // After a slow attempt, etcd may have rejected the request only because the lease had
+            // expired, so that case is retried.
             StoreError::Refused(_) if node.now() - began < node.config.lease_ms => {
                 Error::Refused(error.to_string())
             }
@@ -171,8 +179,9 @@ pub(crate) async fn register<H: Host>(node: &Node<H>) -> Result<(), String> {
     }
 }
 
-/// Ends the leases of earlier processes with this broker's name, so that nobody waits for them to run out. One that is
-/// still running may register again before its take-over begins, so this goes on for as long as the broker runs.
+/// Revokes the leases of earlier processes with this broker's name, so that their takeover need not
+/// wait for the expiry. A process that is still running may register again before its takeover
+/// begins, so this task runs for the broker's whole lifetime.
 pub(crate) async fn end_predecessors<H: Host>(node: Rc<Node<H>>) {
     let leases = |replica: &Replica| {
         let earlier = replica.brokers.range(..node.me.get());
@@ -183,14 +192,15 @@ pub(crate) async fn end_predecessors<H: Host>(node: Rc<Node<H>>) {
         node.until(|replica| !leases(replica).is_empty()).await;
         let found = leases(&node.replica.borrow());
         for lease in found {
-            // The monitor reports a failure, and the next pass tries again.
+            // `Monitor` reports a failed request, and the next iteration retries.
             drop(node.etcd.revoke(lease).await);
         }
         node.sleep(RETRY_MS).await;
     }
 }
 
-/// Makes etcd's record of this broker as it should be. That fails once a take-over has begun.
+/// Updates this broker's record in the metadata store if the record is outdated. The update is
+/// rejected once a takeover has begun.
 pub(crate) async fn publish<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
     let me = node.me.get();
     let journal = {
@@ -205,7 +215,7 @@ pub(crate) async fn publish<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
     let Some(revision) = journal else {
         return Ok(());
     };
-    // The report is made anew, under this lease.
+    // Delete the broker's `applied` key, so that it is written again under the new lease.
     let ops = [put_record(node, me), Op::Delete(key(APPLIED, me))];
     let is_same_lease =
         (node.replica.borrow().brokers.get(&me)).is_some_and(|it| it.lease == node.lease.id.get());
@@ -218,8 +228,9 @@ pub(crate) async fn publish<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
         .map(drop)
 }
 
-/// Whether etcd has this broker's journal. If not, the node ends: a watch does not notice that etcd has lost its data,
-/// but waits for revisions that do not come.
+/// Returns whether the metadata store still has this broker's journal record, and stops the node if
+/// not. A watch cannot detect that the store has lost its data: it would wait forever for
+/// revisions.
 async fn is_member<H: Host>(node: &Node<H>) -> Result<bool, StoreError> {
     let own = key(JOURNALS, node.me.get());
     let (found, _) = node.etcd.read(&own).await?;
@@ -253,7 +264,7 @@ async fn renew<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
         publish(node).await?;
         metadata::unlock(node).await
     };
-    // The monitor reports a failure, and the next renewal tries again.
+    // `Monitor` reports a failed request, and the next renewal retries.
     let outcome = lease.repairs.run(1, repair).await;
     if outcome.is_err() || !was_running {
         lease.be_cautious(node.now() + node.config.lease_ms);
@@ -261,7 +272,7 @@ async fn renew<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Renews the lease, or only finds out whether etcd answers.
+/// Renews the lease, or only checks that the metadata store responds if `renews` is false.
 async fn ask<H: Host>(node: Rc<Node<H>>, renews: bool) {
     let (lease, asked) = (&node.lease, node.now());
     lease.unanswered_since_ms.update(|it| it.or(Some(asked)));
@@ -269,7 +280,8 @@ async fn ask<H: Host>(node: Rc<Node<H>>, renews: bool) {
         match renews {
             true => renew(&node).await,
             false => match is_member(&node).await {
-                // Verifying a new server needs the bucket. No lease has the id 0, so this only shows that the store answers.
+                // Verifying a new server needs the bucket. No lease has the id 0, so this renewal
+                // only checks that the store responds.
                 Err(StoreError::ServerChanged) => node.etcd.renew(0).await.map(drop),
                 outcome => outcome.map(drop),
             },
@@ -280,7 +292,7 @@ async fn ask<H: Host>(node: Rc<Node<H>>, renews: bool) {
             lease.unanswered_since_ms.set(None);
             report(&node, None);
         }
-        // A later renewal has got through.
+        // Ignore the error, because a later renewal has succeeded.
         Err(_) if lease.confirmed_ms.get() > asked => {}
         Err(error) => {
             lease.be_cautious(node.now() + node.config.lease_ms);
@@ -297,8 +309,8 @@ fn report<H: Host>(node: &Node<H>, error: Option<String>) {
     note(slot, "reach the metadata store", error);
 }
 
-/// Renews the lease while the broker works. No renewal waits for the one before, so they reach etcd at the same pace
-/// however long the way is.
+/// Renews the lease while the broker is healthy. A renewal does not wait for the previous one, so
+/// renewals arrive at a steady rate regardless of latency.
 pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
     let (lease, lease_ms) = (&node.lease, node.config.lease_ms);
     let (stall_ms, mut obstacle, mut isolated_ms) = (STALL_MS.max(lease_ms), None, 0);
@@ -324,15 +336,17 @@ pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
             node.spawn(|node| ask(node, found.is_none()));
         }
         if now > lease.confirmed_ms.get() + lease_ms {
-            // A broker that has nothing to write would never meet the fence.
+            // An idle broker would never run into a fence, so write an empty object to detect a
+            // takeover.
             node.journal.probe(now);
         }
         let pause = match lease.is_cautious(now) {
             true => RETRY_MS.min(lease_ms / RENEWALS),
             false => lease_ms / RENEWALS,
         };
-        // Without both stores it would never hear of a take-over, and would keep its clients from the new owner. Pauses
-        // are summed, so that the time in which the process has stood still does not count.
+        // A broker that reaches neither store would never detect a takeover, and would keep its
+        // clients away from the new owner. Sum the sleep times, so that time during which the
+        // process was suspended does not count.
         isolated_ms = if stalled.min(unanswered) > stall_ms {
             isolated_ms + pause
         } else {

@@ -1,8 +1,10 @@
-//! A cluster on a bucket and a metadata store: the journal, the shards' files, ownership, take-over, and metadata.
+//! The logic of a cluster that is built on a bucket and a metadata store: the journal, the shards'
+//! files, ownership, takeover and metadata.
 //!
-//! A [`Node`] is one broker's part in it. The crate has no IO, clock or thread. Its procedures are `async` functions
-//! over a [`Bucket`](vela_object_store::Bucket), an [`CoordinationStore`] and a [`Host`], so the broker and the simulator run the same code.
-//! [`format`] has what is stored where.
+//! A [`Node`] is one broker's membership in the cluster. The crate performs no I/O and has no clock
+//! or threads. Its procedures are `async` functions over a [`Bucket`](vela_object_store::Bucket), a
+//! [`CoordinationStore`] and a [`Host`], so the broker and the simulator run the same code.
+//! [`format`] describes what is stored where.
 //!
 //! This crate is internal: any release may change its API.
 

@@ -1,5 +1,6 @@
-//! Metadata in etcd: read from the replica, changed by compare-and-set, and in force everywhere before it is answered.
-//! By then it is in this broker's journal too.
+//! Cluster metadata. Reads use the local replica, and changes use compare-and-set in the metadata
+//! store. A change is acknowledged only after all brokers have applied it and it is in this
+//! broker's journal.
 
 mod sync;
 mod writer;
@@ -24,69 +25,75 @@ use crate::replica::Replica;
 use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
 use crate::tasks::{Signal, within};
 
-/// Bytes of a key and its value. etcd takes requests of 1.5 MiB.
+/// Maximum size of a key and its value in bytes. etcd accepts requests of up to 1.5 MiB.
 pub(crate) const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Keys of metadata in a cluster. Every broker has them all in memory.
+/// Maximum number of metadata keys in a cluster. Every broker keeps all keys in memory.
 pub(crate) const KEYS_MAX: usize = 1_000_000;
-/// Bytes of those keys and their values.
+/// Maximum total size of all metadata keys and values, in bytes.
 pub(crate) const BYTES_MAX: u64 = 256 << 20;
-/// Changes that one broker has under way; further ones are refused.
+/// Maximum number of in-flight changes per broker. Further changes are rejected.
 const CHANGES_MAX: usize = 1024;
-/// How long a change waits for brokers that renew their lease and do not report, milliseconds.
+/// Milliseconds that a change waits for live brokers to report that they have applied it.
 const SPREAD_MS: u64 = 15_000;
-/// How long the replica is waited for after a conflict, and the lock, milliseconds.
+/// Timeouts in milliseconds for the local replica to catch up after a conflict, and for acquiring
+/// the cluster lock.
 const CATCH_UP_MS: u64 = 2000;
 const LOCK_MS: u64 = 20_000;
 
-/// A request about metadata. A version is the revision of a key's last change; 0 stands for a key that does not exist.
+/// A request to read or change metadata. A key's version is the revision of its last change, or 0
+/// if the key does not exist.
 #[derive(Clone, Debug)]
 pub enum MetadataRequest {
-    /// Answered by [`MetadataReply::Found`], with one key at most.
+    /// Reads one key. The reply is [`MetadataReply::Found`] with at most one key.
     Get(String),
-    /// The keys that begin with a prefix. Answered by [`MetadataReply::Found`].
+    /// Lists the keys that start with a prefix. The reply is [`MetadataReply::Found`].
     List(String),
-    /// Waits until this broker has applied every change that the store has now. Answered by [`MetadataReply::Found`], without keys.
+    /// Waits until this broker has applied every change that is currently in the store. The reply
+    /// is an empty [`MetadataReply::Found`].
     Sync,
-    /// Sets or deletes a key, if it has the expected version. Answered by [`MetadataReply::Changed`].
+    /// Sets or deletes a key if it has the expected version. The reply is
+    /// [`MetadataReply::Changed`].
     Change {
-        /// The key.
+        /// The key to change.
         key: String,
-        /// `None` deletes it.
+        /// The new value, or `None` to delete the key.
         value: Option<Bytes>,
-        /// `None`: any.
+        /// The expected version, or `None` to accept any version.
         expected: Option<u64>,
     },
 }
 
-/// See [`MetadataRequest`].
+/// The successful result of a [`MetadataRequest`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum MetadataReply {
-    /// Keys in order, with their values and versions.
+    /// The matching keys in sorted order, with their values and versions.
     Found(Vec<(String, Bytes, u64)>),
     /// The version of the change.
     Changed(u64),
 }
 
-/// Why a request about metadata has failed.
+/// The reason why a metadata request failed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum MetadataError {
-    /// The key has this version and not the expected one, or is to be deleted and does not exist.
+    /// The key has this version instead of the expected version, or the key to delete does not
+    /// exist.
     Conflict(u64),
-    /// Key and value have more than so many bytes.
+    /// The key and value together exceed this number of bytes.
     TooLarge(usize),
-    /// The cluster has as many keys or bytes as it may have.
+    /// The cluster has reached its limit on the number or total size of metadata keys.
     Exhausted(String),
-    /// Too many changes are under way.
+    /// Too many changes are in flight.
     Crowded,
-    /// The change was refused, or its outcome is unknown.
+    /// The change was rejected, or its outcome is unknown.
     Unavailable(String),
-    /// The node has ended.
+    /// The cluster node has stopped.
     Closed,
 }
 
 type Outcome = Result<MetadataReply, MetadataError>;
 
-/// Whom to tell the outcome of a request. If it is dropped, it reports that the node has ended.
+/// The completion callback of a metadata request. If dropped without being called, it reports
+/// `MetadataError::Closed`.
 pub(crate) struct Done(Option<Box<dyn FnOnce(Outcome) + Send>>);
 
 impl Done {
@@ -107,13 +114,15 @@ impl Drop for Done {
     }
 }
 
-/// Changes are in force on a broker when all clones of this are dropped.
+/// A token for pending metadata changes. The changes count as applied on this broker once all
+/// clones of the token are dropped.
 #[derive(Clone, Debug)]
 pub struct Applied {
     _pending: Arc<oneshot::Sender<()>>,
 }
 
-/// The lock as this broker has taken it. It is released when the changes that have begun under it have dropped this too.
+/// The cluster lock while this broker holds it. The lock is released only after all changes that
+/// began under it have dropped their references.
 struct Held {
     revision: u64,
     _in_use: oneshot::Sender<()>,
@@ -121,24 +130,25 @@ struct Held {
 
 #[derive(Default)]
 pub(crate) struct Metadata {
-    /// Revisions that the cores were told of, oldest first. The host bounds how far they may lag.
+    /// The revisions that were announced to the cores and are not applied yet, oldest first. The
+    /// host bounds how far the cores may lag.
     announced: RefCell<VecDeque<(u64, oneshot::Receiver<()>)>>,
     has_announced: Signal,
     last_announced: Cell<u64>,
-    /// The cores go by all metadata up to this revision.
+    /// The cores have applied all metadata up to this revision.
     applied: Cell<u64>,
     changes: Cell<usize>,
     queue: writer::Queue,
     syncs: sync::Queue,
-    /// A change that depends on this revision of the broker's record has had an unknown outcome.
+    /// The latest revision of the broker's record that guarded a change with an unknown outcome.
     doubted: Cell<u64>,
-    /// The lock is in use here, or is being taken.
+    /// Whether this broker is holding or acquiring the cluster lock.
     wants_lock: Cell<bool>,
     held: RefCell<Option<Rc<Held>>>,
 }
 
-/// Tells the journal and then the host of the changes of metadata among `entries`.
-/// `is_whole`: they end a read of everything.
+/// Passes the metadata changes among `entries` to the journal and then to the host. `is_whole`
+/// means that the entries result from a full read of the store.
 pub(crate) fn announce<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64, is_whole: bool) {
     let changes = entries
         .iter()
@@ -164,7 +174,7 @@ pub(crate) fn announce<H: Host>(node: &Node<H>, entries: &[Entry], revision: u64
     node.metadata.has_announced.notify();
 }
 
-/// Tells the other brokers up to which revision this one goes by the metadata.
+/// Publishes to the other brokers the revision up to which this broker has applied the metadata.
 pub(crate) async fn report_applied<H: Host>(node: Rc<Node<H>>) {
     node.spawn(async |node| {
         let metadata = &node.metadata;
@@ -175,7 +185,8 @@ pub(crate) async fn report_applied<H: Host>(node: Rc<Node<H>>) {
                 .await;
             let next = metadata.announced.borrow_mut().pop_front();
             if let Some((revision, applied)) = next {
-                // Nothing is ever sent.
+                // No value is ever sent. The receiver completes when all `Applied` tokens are
+                // dropped.
                 let _ = applied.await;
                 metadata.applied.set(revision);
                 node.changed.notify();
@@ -249,7 +260,7 @@ fn check_room(replica: &Replica, key: &str, value: &[u8]) -> Result<(), Metadata
     if key.len() + value.len() > ENTRY_BYTES_MAX {
         Err(MetadataError::TooLarge(ENTRY_BYTES_MAX))
     } else if is_full
-        // A deletion needs an intent, and the admin API bounds their number.
+        // Intent records are exempt because deletions need them. The admin API limits their number.
         && !Table::Intent.has(key)
         && before.is_none_or(|before| value.len() > before)
     {
@@ -276,7 +287,7 @@ async fn change<H: Host>(
     checks.extend(is_deletion.then(|| Check::Exists(key.clone())));
     let op = value.map_or(Op::Delete(key.clone()), |value| Op::Put(key, value, None));
     let Some(revision) = writer::commit(node, checks, op, held).await? else {
-        // The caller reads again, and is to find what it has conflicted with.
+        // Wait for the replica, so that the caller sees the conflicting change when it reads again.
         let version = |replica: &Replica| {
             replica
                 .metadata
@@ -288,14 +299,15 @@ async fn change<H: Host>(
         };
         return Err(match node.until_within(CATCH_UP_MS, conflicts).await {
             true => MetadataError::Conflict(version(&node.replica.borrow())),
-            // The replica lags, or the lease was gone for a moment. A conflict would say that a deletion is done.
+            // The replica is lagging, or the lease was briefly lost. Reporting a conflict would
+            // wrongly imply that the key is already deleted.
             false => lagging(),
         });
     };
     spread(node, revision).await
 }
 
-/// Waits until a change is in the journal, and in force on all brokers.
+/// Waits until the change at `revision` is in the journal and applied on all brokers.
 async fn spread<H: Host>(node: &Node<H>, revision: u64) -> Outcome {
     let me = node.me.get();
     let is_everywhere = |replica: &Replica| {
@@ -323,10 +335,11 @@ async fn spread<H: Host>(node: &Node<H>, revision: u64) -> Outcome {
     )))
 }
 
-/// Takes the cluster's lock, and holds it until the one who asked drops it. It ends with the lease, too.
+/// Acquires the cluster lock, and holds it until the requester drops the guard or the broker's
+/// lease expires.
 pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
     let (me, wants) = (node.me.get(), &node.metadata.wants_lock);
-    // The last holder here may not have let go yet.
+    // The previous holder on this broker may not have released the lock yet.
     node.until(|_| !wants.replace(true)).await;
     let take = async {
         loop {
@@ -340,7 +353,8 @@ pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
                 Some(node.lease.id.get()),
             );
             let outcome = node.etcd.commit(&[check], &[put]).await;
-            // The replica then also has all that the last holder has changed.
+            // Once the replica has this revision, it also has all changes of the previous lock
+            // holder.
             node.settle(seen, &outcome).await;
             if let Some(revision) = outcome.map_err(|error| error.to_string())? {
                 return Ok(revision);
@@ -359,7 +373,8 @@ pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
     let ((_held, released), (_in_use, unused)) = (oneshot::channel(), oneshot::channel());
     let held = (outcome.as_ref().ok()).map(|&revision| Rc::new(Held { revision, _in_use }));
     node.metadata.held.replace(held);
-    // Either way the sender is dropped, at once or by the holder.
+    // `_held` is dropped in either case: immediately if the reply cannot be sent, or later by the
+    // lock holder.
     drop(reply.send(outcome.map(|_| Lock { _held })));
     let _ = released.await;
     node.metadata.held.take();
@@ -372,7 +387,8 @@ pub(crate) async fn lock<H: Host>(node: Rc<Node<H>>, reply: Reply<Lock>) {
     node.changed.notify();
 }
 
-/// Releases the lock if etcd says that this broker has it, and nobody here wants it.
+/// Releases the cluster lock if the metadata store lists this broker as its holder but no local
+/// task needs it.
 pub(crate) async fn unlock<H: Host>(node: &Node<H>) -> Result<(), StoreError> {
     let held = node
         .replica

@@ -1,4 +1,5 @@
-//! Every request of a node to etcd passes here, so a failure is reported whatever its caller does with it.
+//! Wraps all of a node's requests to the metadata store, so that failures are reported regardless
+//! of how the caller handles them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -6,18 +7,20 @@ use std::collections::BTreeMap;
 use crate::rollback::Guard;
 use crate::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
 
-/// A failure is forgotten after so many milliseconds unless it recurs: not every request is tried again.
+/// A failure is forgotten after this many milliseconds unless it recurs, because not every request
+/// is retried.
 const MEMORY_MS: u64 = 15_000;
 
 struct Failure {
     error: StoreError,
     at_ms: u64,
-    /// A single request without an answer is normal.
+    /// Whether the failure is reported. A single request without a response is normal and is not
+    /// reported.
     is_reported: bool,
 }
 
-/// An etcd, and the last failure of each kind of request. One kind says nothing about another: an etcd that is full
-/// still reads, deletes and renews.
+/// A metadata store client that tracks the last failure of each kind of request. The kinds are
+/// independent: a full etcd still serves reads, deletions and lease renewals.
 pub(crate) struct Monitor<E> {
     etcd: Guard<E>,
     now_ms: Cell<u64>,
@@ -37,21 +40,21 @@ impl<E: CoordinationStore> Monitor<E> {
         &self.etcd
     }
 
-    /// Why some kind of request is failing.
+    /// Returns an error message if any kind of request is currently failing.
     pub(crate) fn error(&self) -> Option<String> {
         let failures = self.failures.borrow();
         let (kind, failure) = failures.iter().find(|(_, it)| it.is_reported)?;
         Some(format!("cannot {kind}: {}", failure.error))
     }
 
-    /// Lets time pass.
+    /// Advances the clock and forgets expired failures.
     pub(crate) fn advance(&self, now_ms: u64) {
         self.now_ms.set(now_ms);
         let mut failures = self.failures.borrow_mut();
         failures.retain(|_, it| now_ms < it.at_ms + MEMORY_MS);
     }
 
-    /// Forgets the requests without an answer, when etcd is back.
+    /// Forgets the failures that an outage caused, once the metadata store is available again.
     pub(crate) fn end_outage(&self) {
         let mut failures = self.failures.borrow_mut();
         failures.retain(|_, it| matches!(it.error, StoreError::Refused(_)));
@@ -89,7 +92,8 @@ impl<E: CoordinationStore> Monitor<E> {
     }
 }
 
-/// Names only the first part of a key, of which the format has few.
+/// Returns a label for the kind of transaction. Only the key's first path segment is used, so the
+/// number of labels stays small.
 fn kind_of(ops: &[Op]) -> String {
     let (verb, key) = match ops.first() {
         Some(Op::Put(key, ..)) => ("write", key.as_str()),
@@ -123,7 +127,8 @@ impl<E: CoordinationStore> CoordinationStore for Monitor<E> {
         self.noted("get a lease", self.etcd.grant(seconds).await)
     }
 
-    /// Renewals overlap, so only their sender knows which outcome is current. It reports that one.
+    /// Renews a lease without recording failures. Renewals overlap, so only the caller knows which
+    /// outcome is current, and reports it.
     async fn renew(&self, lease: Lease) -> Result<bool, StoreError> {
         self.etcd.renew(lease).await
     }

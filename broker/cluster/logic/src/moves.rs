@@ -1,4 +1,4 @@
-//! Planned moves: of one shard on request, and of all when the broker stops.
+//! Planned shard moves: of one shard on an admin request, and of all shards when the broker stops.
 
 use vela_object_store::{Clock, Error};
 
@@ -12,13 +12,14 @@ use crate::store::{Check, CoordinationStore, Op};
 use crate::tasks::within;
 use crate::{BrokerId, journal, lease, points, reader, take_over};
 
-/// How long a move on request may take, milliseconds.
+/// Timeout for a requested shard move, in milliseconds.
 const MOVE_MS: u64 = 9000;
-/// How long a broker that stops tries to hand its shards over, milliseconds.
+/// How long a stopping broker tries to hand over its shards, in milliseconds.
 const LEAVE_MS: u64 = 20_000;
 const SLOW: &str = "the metadata store or the bucket is slow";
 
-/// The broker that a shard is to go to.
+/// Returns the target broker for a shard move: `to` if given, or else the least loaded other
+/// broker.
 fn choose<H: Host>(
     node: &Node<H>,
     replica: &Replica,
@@ -61,7 +62,8 @@ pub(crate) async fn on_request<H: Host>(
             if record.owner == to && node.replica.borrow().next(&record).is_none() {
                 return Ok(());
             }
-            // A move that has begun ends first: its clients have been told where to go.
+            // Let a move in progress finish first, because its clients have already been
+            // redirected.
             if node.replica.borrow().next(&record).is_some() {
                 node.until(|replica| replica.revision > seen).await;
                 continue;
@@ -88,7 +90,8 @@ pub(crate) async fn on_request<H: Host>(
         })
 }
 
-/// Has the leader move all shards away, and then removes the broker and its journal.
+/// Asks the leader to move all shards off this broker, and then removes the broker's registration
+/// and journal.
 pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
     let me = node.me.get();
     node.lease.leaving.set(true);
@@ -112,7 +115,8 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
             LEAVE_MS / 1000
         ));
     }
-    // A shard that a leader gives it from now on is passed on untouched, or is free once the record has gone.
+    // If a leader assigns a shard to this broker from now on, the shard is passed on unchanged, or
+    // becomes unassigned once the journal record is deleted.
     node.lease.has_closed.set(true);
     let remove = async {
         let fence = journal::close(node)
@@ -145,7 +149,8 @@ pub(crate) async fn leave<H: Host>(node: &Node<H>) -> Result<(), String> {
     Ok(())
 }
 
-/// False if another broker has taken the journal over. The last round may still be changing the record.
+/// Deletes this broker's journal record. Returns false if another broker has taken over the
+/// journal. Retries on conflicts, because the last upload round may still be updating the record.
 async fn delete_journal_record<H: Host>(node: &Node<H>) -> Result<bool, String> {
     let me = node.me.get();
     loop {

@@ -1,5 +1,6 @@
-//! The namespaces of which a shard may have topics. Its manifest has them, so that the topics of all others can be listed
-//! while the shard cannot be loaded.
+//! A filter of the namespaces in which a shard may have topics. It is stored in the shard's
+//! manifest, so that the topics of all other namespaces can be listed even while the shard cannot
+//! be loaded.
 
 use bytes::Bytes;
 use prost::Message;
@@ -7,21 +8,23 @@ use vela_log::ShardState;
 use vela_log::block::{FRAME_LEN, HEADER_LEN, u32_at};
 use vela_log::record::created_topic;
 
-/// 256 bits, two for each namespace: beside 20 namespaces, 2 % of all others seem to be there.
+/// The filter has 256 bits and sets two per namespace. With 20 namespaces, the false positive rate
+/// is 2 %.
 const FILTER_BYTES: usize = 32;
 
-/// A Bloom filter of namespaces. An earlier release drops it, and a repair outdates it: any namespace may be there then,
-/// until the shard is next loaded.
+/// A Bloom filter of a shard's namespaces. An earlier release drops the filter, and a repair
+/// invalidates it. The shard may then contain any namespace until it is next loaded.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct Namespaces {
-    /// It has the topics as of this block.
+    /// The filter covers the topics created up to this block.
     #[prost(uint64, tag = 1)]
     last: u64,
     #[prost(bytes = "vec", tag = 2)]
     filter: Vec<u8>,
 }
 
-/// The bytes and masks of a namespace's bits, from its FNV-1a hash.
+/// Returns the byte indexes and masks of a namespace's two filter bits, derived from its FNV-1a
+/// hash.
 fn bits(namespace: &str) -> [(usize, u8); 2] {
     let step = |hash: u32, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);
     let [a, b, c, d] = namespace.bytes().fold(0x811c_9dc5, step).to_le_bytes();
@@ -29,7 +32,7 @@ fn bits(namespace: &str) -> [(usize, u8); 2] {
 }
 
 impl Namespaces {
-    /// Those of a shard as of block `last`.
+    /// Builds the filter from a shard's state as of block `last`.
     pub(crate) fn of(state: &ShardState, last: u64) -> Self {
         let mut all = Self {
             last,
@@ -53,7 +56,8 @@ impl Namespaces {
         }
     }
 
-    /// With the topics that are created in the packed blocks from number `first` on. `None` if those do not follow.
+    /// Adds the topics that are created in `blocks`, which have no padding and start at number
+    /// `first`. Returns `None` if the blocks do not directly follow the filter's last block.
     pub(crate) fn after(mut self, first: u64, blocks: &[Bytes]) -> Option<Self> {
         if first != self.last + 1 {
             return None;
@@ -71,7 +75,8 @@ impl Namespaces {
         Some(self)
     }
 
-    /// Whether a shard that ends with block `last` is certain to have no topic of `tenant/namespace`.
+    /// Returns whether a shard whose last block is `last` definitely has no topic in `namespace`
+    /// (`tenant/namespace`).
     pub(crate) fn lacks(&self, namespace: &str, last: u64) -> bool {
         let is_clear = |(index, mask): (usize, u8)| {
             self.filter.get(index).is_some_and(|byte| byte & mask == 0)

@@ -1,4 +1,5 @@
-//! One broker's part in a cluster: its state, and the tasks that share it.
+//! The cluster node, which is one broker's membership in a cluster: its state, and the tasks that
+//! share that state.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -30,81 +31,86 @@ use crate::{
     owner, rollback, rounds, upgrade,
 };
 
-/// The pause before something that has failed is tried again, milliseconds.
+/// Delay before a failed operation is retried, in milliseconds.
 pub(crate) const RETRY_MS: u64 = 250;
 
-/// The settings of a node. Times are milliseconds.
+/// The settings of a cluster node. All times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// See [`Member::name`](crate::Member::name).
+    /// The broker's name. See [`Member::name`](crate::Member::name).
     pub name: String,
-    /// See [`Member::address`](crate::Member::address).
+    /// The broker's address. See [`Member::address`](crate::Member::address).
     pub address: Bytes,
     /// The number of shards of the cluster.
     pub shards: u32,
-    /// How long the lease lasts. It is rounded up to seconds.
+    /// The duration of the broker's lease, which is rounded up to whole seconds.
     pub lease_ms: u64,
-    /// The journal is written at multiples of this time on the wall clock, just after the cores have sealed their blocks.
-    /// 0: as soon as the last object is answered.
+    /// The journal's write interval (beat). The journal is written at multiples of this interval on
+    /// the wall clock, just after the cores have sealed their blocks. With 0, the next object is
+    /// written as soon as the previous write completes.
     pub beat_ms: u64,
-    /// Blocks are uploaded as segments within this time.
+    /// The upload round interval: committed blocks are uploaded as segments within this time.
     pub round_ms: u64,
-    /// Bytes of the journal in memory at which further blocks wait. A round begins at half as many.
+    /// The journal's memory limit in bytes, at which further blocks wait. An upload round starts at
+    /// half this limit.
     pub held_bytes: u64,
-    /// Bytes of a segment, and of a sorted file, about.
+    /// The approximate size in bytes of a segment and of a sorted file.
     pub segment_bytes: u64,
-    /// As the leader, it moves shards to even out their number and load.
+    /// Whether this node, when it is the leader, moves shards to even out their number and load.
     pub balances: bool,
-    /// How long balancing leaves a shard alone that was moved on request.
+    /// How long load balancing leaves a shard in place after a requested move.
     pub pin_ms: u64,
-    /// No lower ledger id is assigned.
+    /// The lower bound for newly assigned ledger ids.
     pub ledger_floor: i64,
-    /// A number that no client knows.
+    /// A salt that is kept secret from clients.
     pub salt: u32,
 }
 
-/// A shard that is ready for a core.
+/// A shard that has been recovered from the bucket and is ready to be assigned to a core.
 pub struct Loaded {
-    /// Its topics and tables.
+    /// The shard's topics and tables.
     pub state: ShardState,
-    /// Its ledger ids.
+    /// The shard's ledger id allocator.
     pub ids: LedgerIds,
-    /// Its log.
+    /// The shard's write-ahead log.
     pub wal: BucketWal,
 }
 
-/// What a node stores through.
+/// The store clients that a cluster node uses.
 pub struct Stores<H: Host> {
-    /// etcd.
+    /// The metadata store (etcd or PostgreSQL).
     pub etcd: H::CoordinationStore,
     /// The bucket of the journals.
     pub journal: H::Bucket,
-    /// The files of shards, for reads and recovery.
+    /// The worker threads for reading and recovering the shards' files.
     pub reads: Lane<H::Bucket>,
-    /// The same files, for uploads, sorts and merges.
+    /// The worker threads for uploading, sorting and merging the shards' files.
     pub writes: Lane<H::Bucket>,
 }
 
-/// Why a node has ended.
+/// The reason why a cluster node has stopped.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum End {
-    /// It was asked to leave, and has.
+    /// The node has left the cluster on request.
     Left,
-    /// Other brokers have taken its shards over, or may have. The broker must stop serving at once.
+    /// Other brokers have taken over the node's shards, or may have. The broker must stop serving
+    /// immediately.
     Fenced(String),
-    /// It is fenced, and a later broker has its name. To start again would end that one's lease in turn.
+    /// The node is fenced, and a newer broker has the same name. Restarting would in turn revoke
+    /// the newer broker's lease.
     Replaced,
-    /// etcd refuses to register it.
+    /// The metadata store rejected the node's registration.
     Refused(String),
 }
 
-/// See the module.
+/// One broker's membership in a cluster: its lease, journal, metadata replica and owned shards.
 pub struct Node<H: Host> {
     pub(crate) config: Config,
     pub(crate) host: H,
     pub(crate) etcd: Monitor<H::CoordinationStore>,
     pub(crate) bucket: Client<H::Bucket>,
-    /// Its URL. If that is not set, it is [`ClusterRecord::journal_url`](crate::format::ClusterRecord::journal_url).
+    /// The URL of the journal's bucket. If unset,
+    /// [`ClusterRecord::journal_url`](crate::format::ClusterRecord::journal_url) applies.
     pub(crate) journal_url: OnceCell<String>,
     pub(crate) detour: OnceCell<DetourConfig>,
     pub(crate) reads: Lane<H::Bucket>,
@@ -112,16 +118,17 @@ pub struct Node<H: Host> {
     pub(crate) handle: Handle,
     commands: Cell<Option<mpsc::UnboundedReceiver<Command>>>,
     pub(crate) tasks: Spawner,
-    /// 0 until it has registered.
+    /// This broker's id, or 0 until it has registered.
     pub(crate) me: Cell<BrokerId>,
     pub(crate) lease: Lease,
     pub(crate) replica: RefCell<Replica>,
-    /// The replica has changed, or the node has let a shard go, or has begun to leave.
+    /// Notified when the metadata replica changes, the node releases a shard, or the node begins to
+    /// leave the cluster.
     pub(crate) changed: Signal,
     pub(crate) metadata: Metadata,
     pub(crate) journal: Journal,
     pub(crate) points: Keeper,
-    /// The shards whose manifests the journal has to keep.
+    /// The shards of this broker, whose manifests the journal must keep.
     pub(crate) shards: RefCell<BTreeMap<u32, Rc<Shard>>>,
     pub(crate) stuck: Stuck,
     pub(crate) suspects: Suspects,
@@ -134,7 +141,7 @@ pub struct Node<H: Host> {
 }
 
 impl<H: Host> Node<H> {
-    /// A node that has not joined its cluster yet.
+    /// Creates a node that has not joined its cluster yet.
     pub fn new(config: Config, stores: Stores<H>, host: H) -> Rc<Self> {
         let (sender, commands) = mpsc::unbounded();
         Rc::new(Self {
@@ -168,18 +175,20 @@ impl<H: Host> Node<H> {
         })
     }
 
-    /// Sets how often it stores points as the leader, and how long it keeps them. To be called before it runs.
+    /// Sets how often the node stores restore points as the leader, and how long it keeps them.
+    /// Must be called before the node runs.
     pub fn set_schedule(&self, schedule: Schedule) {
         self.points.schedule.set(schedule);
     }
 
-    /// Names [`Stores::journal`]: the cluster's journal bucket, or with an empty URL the storage. To be called once,
-    /// before it runs.
+    /// Sets the URL of [`Stores::journal`]: the cluster's journal bucket, or an empty string for
+    /// the storage bucket. Must be called at most once, before the node runs.
     pub fn set_journal_url(&self, url: impl Into<String>) {
         self.journal_url.get_or_init(|| url.into());
     }
 
-    /// Gives the journal a faster store. [`Stores::journal`] must be the storage. To be called once, before it runs.
+    /// Configures a faster store for the journal. [`Stores::journal`] must be the storage bucket.
+    /// Must be called at most once, before the node runs.
     pub fn set_detour(&self, config: DetourConfig) {
         self.status.borrow_mut().detour = Some(DetourStatus {
             url: self.detour.get_or_init(|| config).url.clone(),
@@ -196,7 +205,8 @@ impl<H: Host> Node<H> {
         self.bucket.0.open(url).map(Client)
     }
 
-    /// The bucket of a journal; `None` if it is that of this broker's.
+    /// Opens the bucket that stores `journal`. Returns `None` if this broker's own journal is in
+    /// the same bucket.
     pub(crate) fn bucket_of(
         &self,
         journal: &JournalRecord,
@@ -209,12 +219,13 @@ impl<H: Host> Node<H> {
         (url != own).then(|| self.open(url)).transpose()
     }
 
-    /// The way to this node from any thread.
+    /// Returns a handle for sending commands to this node from any thread.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
 
-    /// Joins the cluster, and does the node's work until it ends. Dropping the future is like killing the process.
+    /// Joins the cluster and runs the node's tasks until the node stops. Dropping the future is
+    /// equivalent to killing the process.
     pub async fn run(self: Rc<Self>) -> End {
         self.bucket.0.change_status(|it| it.is_passive = true);
         self.spawn(async |node| match lease::register(&node).await {
@@ -245,7 +256,8 @@ impl<H: Host> Node<H> {
             return;
         }
         self.spawn(metadata::report_applied);
-        // Others give shards only to a broker that has reported.
+        // Other brokers assign shards only to a broker that has published its applied metadata
+        // revision.
         self.until(|replica| replica.applied.contains_key(&self.me.get()))
             .await;
         points::store_first(self).await;
@@ -275,7 +287,8 @@ impl<H: Host> Node<H> {
         let Some(mut commands) = self.commands.take() else {
             return;
         };
-        // A reply fails only if nobody waits for it any more.
+        // Sending a reply fails only if the requester is no longer waiting, so those errors are
+        // ignored.
         while let Some(command) = commands.next().await {
             match command {
                 Command::Log(number, call) => shard::call(self, number, call),
@@ -357,18 +370,20 @@ impl<H: Host> Node<H> {
         self.clock().sleep(ms).await;
     }
 
-    /// Returns when something holds of the replica.
+    /// Waits until the predicate `holds` is true for the metadata replica.
     pub(crate) async fn until(&self, mut holds: impl FnMut(&Replica) -> bool) {
         self.changed.until(|| holds(&self.replica.borrow())).await;
     }
 
-    /// The same, for so long at most. False if it does not hold by then.
+    /// Waits at most `ms` milliseconds until `holds` is true for the metadata replica. Returns
+    /// false on timeout.
     pub(crate) async fn until_within(&self, ms: u64, holds: impl FnMut(&Replica) -> bool) -> bool {
         within(self.clock(), ms, self.until(holds)).await.is_some()
     }
 
-    /// Waits after a transaction that was based on the replica as of revision `seen`: until the replica has its
-    /// outcome, or else has something new to try it with. The [`Monitor`] has reported an error.
+    /// Waits after a transaction that was based on replica revision `seen`. After a success, waits
+    /// until the replica contains the result. After a conflict, waits for newer data to retry with.
+    /// After an error, which [`Monitor`] has already reported, waits for the retry delay.
     pub(crate) async fn settle<E>(&self, seen: u64, outcome: &Result<Option<u64>, E>) {
         match outcome {
             Ok(Some(revision)) => self.until(|replica| replica.revision >= *revision).await,
@@ -381,7 +396,8 @@ impl<H: Host> Node<H> {
     }
 }
 
-/// Notes the outcome of something that is repeated, and logs when it begins to fail and when it works again.
+/// Records the outcome of a repeated operation in `slot`, and logs when the operation starts
+/// failing and when it recovers.
 pub(crate) fn note(slot: &mut Option<String>, what: &str, error: Option<String>) {
     match (&*slot, &error) {
         (None, Some(error)) => tracing::warn!("cannot {what}, which is tried again: {error}"),

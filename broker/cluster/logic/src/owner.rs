@@ -1,4 +1,4 @@
-//! The life of a shard at its owner: loading it, serving it, and handing it over.
+//! The lifecycle of a shard on its owner: loading, serving and handing over.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,27 +21,32 @@ use crate::shard::{self, Shard};
 use crate::store::{Check, CoordinationStore, Op};
 use crate::{BrokerId, BucketWal, rollback, stuck};
 
-/// Shards that are loaded at once; further ones wait. Fewer, if their downloads would take more than a quarter of the memory.
+/// Maximum number of shards that are loaded concurrently. Fewer are loaded if their downloads would
+/// need more than a quarter of the memory.
 const LOADS_MAX: u64 = 32;
-/// Each load has connections, so a broker loads one shard at once for so many bytes of its memory, and at least `LOADS_MIN`.
+/// Each shard load uses connections, so a broker allows one concurrent load per this many bytes of
+/// memory, but at least `LOADS_MIN`.
 const MEMORY_PER_LOAD: u64 = 32 << 20;
 const LOADS_MIN: u64 = 8;
-/// Ledger ids that a new owner reserves for a shard, at least.
+/// Minimum number of ledger ids that a new owner reserves for a shard.
 const LEDGERS_MIN: u64 = 1024;
-/// Until a shard that could not be loaded is tried again, milliseconds.
+/// Delay before retrying a shard that failed to load, in milliseconds.
 const RELOAD_MS: u64 = 1000;
-/// With each attempt that meets damage the pause doubles, up to this.
+/// Maximum retry delay in milliseconds for a damaged shard. The delay doubles with each attempt
+/// that finds damage.
 const STUCK_RELOAD_MS: u64 = 15_000;
-/// A new owner sweeps after this time, when the last one's requests have ended, milliseconds.
+/// Milliseconds that a new owner waits before deleting orphaned files, so that the previous owner's
+/// requests have finished.
 const SWEEP_MS: u64 = 60_000;
-/// Time between two measurements of the shards' rates, milliseconds.
+/// Interval between measurements of the shards' write rates, in milliseconds.
 const RATE_MS: u64 = 10_000;
-/// A rate is an average over about so many measurements.
+/// A shard's write rate is averaged over about this many measurements.
 const RATE_SAMPLES: u64 = 6;
-/// Rates are reported in units of so many bytes per second, so that a quiet cluster writes nothing to etcd.
+/// Rates are rounded to multiples of this many bytes per second, so that a quiet cluster writes
+/// nothing to the metadata store.
 const RATE_UNIT: u64 = 4096;
 
-/// Starts a task for each shard that etcd gives this broker.
+/// Starts a task for each shard that the metadata store assigns to this broker.
 pub(crate) async fn own_all<H: Host>(node: Rc<Node<H>>) {
     let owned = Rc::new(RefCell::new(BTreeSet::new()));
     loop {
@@ -66,7 +71,8 @@ pub(crate) async fn own_all<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Whether a shard is to leave this broker, and for which one.
+/// Returns `Some` if the shard must leave this broker. The inner value is the next owner, if there
+/// is one.
 fn destination<H: Host>(node: &Node<H>, replica: &Replica, shard: u32) -> Option<Option<BrokerId>> {
     let next = replica
         .shard(shard)
@@ -78,7 +84,7 @@ fn destination<H: Host>(node: &Node<H>, replica: &Replica, shard: u32) -> Option
 async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
     let number = manifest.shard;
     let is_to_leave = |replica: &Replica| destination(node, replica, number).is_some();
-    // A broker that is stopping may be about to give up its journal.
+    // A stopping broker must not load the shard, because it may be about to close its journal.
     let is_wanted = || !node.lease.leaving.get() && !is_to_leave(&node.replica.borrow());
     let (loaded, ()) = join(load(node, &manifest, &is_wanted), rollback::anchor(node)).await;
     if let Some(recovered) = loaded.filter(|_| is_wanted()) {
@@ -99,15 +105,17 @@ async fn own<H: Host>(node: &Rc<Node<H>>, mut manifest: Manifest) {
         node.status.borrow_mut().shards_released += 1;
     }
     hand_over(node, manifest).await;
-    // The last manifest lets a reader of the journal drop the shard's blocks, and the object has the hand-over's stamp.
+    // The final manifest lets a reader of the journal skip the shard's blocks. The journal object
+    // also records the metadata revision (stamp) of the handover.
     if node.shards.borrow().contains_key(&number) {
         node.journal.commit_manifests([number]).await;
     }
-    // Only now: until etcd has the manifest, a take-over must find it in the journal.
+    // Remove the shard only now: until the metadata store has the manifest, a takeover must find it
+    // in the journal.
     node.shards.borrow_mut().remove(&number);
 }
 
-/// [`Files::load`], again and again while the shard is wanted here.
+/// Runs [`Files::load`], retrying for as long as `is_wanted` returns true.
 async fn load<H: Host>(
     node: &Node<H>,
     manifest: &Manifest,
@@ -153,7 +161,8 @@ async fn load<H: Host>(
             stuck::note_load(node, manifest, true);
             pause = STUCK_RELOAD_MS.min(2 * pause);
         } else {
-            // If it cannot reach the bucket, the write that this begins costs it the lease, and another broker gets the shard.
+            // Probe the journal: if the bucket is unreachable, this write stalls, the broker gives
+            // up its lease, and another broker gets the shard.
             node.journal.probe(node.now());
         }
         node.until_within(pause, |_| !is_wanted()).await;
@@ -163,7 +172,8 @@ async fn load<H: Host>(
     loaded
 }
 
-/// Gives a shard to a core, once the journal has its manifest. That proves that nobody has taken this broker over.
+/// Assigns a shard to a core after committing its manifest to the journal. The commit proves that
+/// this broker has not been fenced.
 async fn attach<H: Host>(
     node: &Rc<Node<H>>,
     mut manifest: Manifest,
@@ -205,7 +215,8 @@ async fn attach<H: Host>(
         "shard loaded"
     );
     let mut format = node.replica.borrow().cluster.0.written_format();
-    // A restore may have continued a point from before the upgrade with journals from after it.
+    // A restore may have combined a restore point from before a format upgrade with journals from
+    // after the upgrade.
     if !state.tables.catalog_list().is_empty() {
         format = format.max(Feature::Catalogs.format());
     }
@@ -241,7 +252,8 @@ async fn sweep<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, needed: Needed) {
     }
 }
 
-/// Gives the shard to its next owner, or to nobody. Returns when the replica shows that this epoch is over.
+/// Transfers the shard to its next owner, or leaves it unassigned. Returns once the replica shows
+/// that this ownership epoch has ended.
 async fn hand_over<H: Host>(node: &Node<H>, manifest: Manifest) {
     let (number, me) = (manifest.shard, node.me.get());
     loop {
@@ -270,7 +282,7 @@ async fn hand_over<H: Host>(node: &Node<H>, manifest: Manifest) {
     }
 }
 
-/// Tells the leader how much each shard of this broker writes.
+/// Periodically reports the write rate of each of this broker's shards to the leader.
 pub(crate) async fn report_load<H: Host>(node: Rc<Node<H>>) {
     let mut averages = BTreeMap::<u32, u64>::new();
     loop {

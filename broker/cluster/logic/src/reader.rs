@@ -1,7 +1,8 @@
-//! Reads and fences the journal of any broker, live or dead. Take-overs, restores and repairs all do that here.
+//! Reads and fences the journal of any broker, live or dead. Takeovers, restores and repairs all
+//! use this module.
 //!
-//! A journal is a chain of objects in a bucket. If its last object states a [`Detour`], a chain of rows in that store
-//! belongs to it too.
+//! A journal is a chain of numbered objects in a bucket. If its last object refers to a fast store
+//! ([`Detour`]), the journal also includes a chain of rows in that store.
 
 mod buckets;
 mod chain;
@@ -25,10 +26,11 @@ use crate::format::{
 };
 use crate::journal::OBJECT_BYTES_MAX;
 
-/// The numbers of the objects of a journal from `first` on, and perhaps earlier ones.
+/// Lists the numbers of a journal's objects from `first` on. The result may also contain earlier
+/// numbers.
 ///
 /// # Errors
-/// That of the request.
+/// Returns the error of a failed bucket request.
 pub async fn list(
     bucket: &Client<impl Bucket>,
     broker: BrokerId,
@@ -46,10 +48,10 @@ pub async fn list(
     Ok(numbers)
 }
 
-/// The brokers after `known` that have a journal, or its fence.
+/// Lists the brokers with an id above `known` that have a journal or a journal fence in the bucket.
 ///
 /// # Errors
-/// That of the request.
+/// Returns the error of a failed bucket request.
 pub async fn brokers_after(
     bucket: &Client<impl Bucket>,
     known: BrokerId,
@@ -60,10 +62,10 @@ pub async fn brokers_after(
     Ok(ids.split_off(&(known + 1)))
 }
 
-/// One object of a journal.
+/// Reads one object of a journal.
 ///
 /// # Errors
-/// `Absent` and `Damaged` are confirmed; otherwise that of the request.
+/// Returns `Absent` or `Damaged` for a confirmed loss, or else the error of a failed request.
 pub async fn get(
     bucket: &Client<impl Bucket>,
     broker: BrokerId,
@@ -75,7 +77,7 @@ pub async fn get(
     bucket.retry(get).await
 }
 
-/// The first of these objects that can be read and `is_wanted`.
+/// Returns the first object among `numbers` that is readable and satisfies `is_wanted`.
 pub(crate) async fn find(
     bucket: &Client<impl Bucket>,
     broker: BrokerId,
@@ -85,7 +87,8 @@ pub(crate) async fn find(
     for number in numbers {
         match get(bucket, broker, number).await {
             Ok(object) if is_wanted(&object) => return Ok(Some(object)),
-            // It was deleted just now, or a `Reader` reports it.
+            // Skip an unreadable object: either it was just deleted, or a `Reader` will report the
+            // loss.
             Ok(_) | Err(Error::Absent(_) | Error::Damaged(_)) => {}
             Err(error) => return Err(error),
         }
@@ -93,7 +96,8 @@ pub(crate) async fn find(
     Ok(None)
 }
 
-/// Creates a fence. False if the number is taken, perhaps by an earlier attempt.
+/// Creates a fence object at `number`. Returns false if that number is already taken, possibly by
+/// an earlier attempt.
 pub(crate) async fn create_fence(
     bucket: &Client<impl Bucket>,
     broker: BrokerId,
@@ -108,21 +112,22 @@ pub(crate) async fn create_fence(
     }
 }
 
-/// Consecutive objects of a journal that may have been committed, and cannot be read.
+/// A range of consecutive journal objects that may have been committed but cannot be read.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Loss {
-    /// The journal's broker.
+    /// The broker that wrote the journal.
     pub broker: BrokerId,
-    /// The objects.
+    /// The numbers of the unreadable objects.
     pub numbers: Range<u64>,
-    /// They exist, but do not match their checksums.
+    /// Whether the objects exist but fail their checksums, as opposed to being missing.
     pub is_damaged: bool,
-    /// They are rows of the store with this URL.
+    /// The URL of the fast store, if the objects are rows in that store.
     pub detour: Option<String>,
 }
 
 impl Loss {
-    /// The store of the rows; `None` if the objects are in the journal's `bucket`.
+    /// Opens the fast store that should contain the lost rows. Returns `None` if the lost objects
+    /// belong to the journal's `bucket`.
     pub(crate) fn store<B: Bucket>(&self, bucket: &Client<B>) -> Result<Option<Client<B>>, Error> {
         let store = self.detour.as_ref().map(|url| bucket.0.open(url));
         Ok(store.transpose()?.map(Client))
@@ -145,17 +150,17 @@ impl fmt::Display for Loss {
     }
 }
 
-/// What a journal and its record have.
+/// The data that was read from a journal and its `JournalRecord`.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
-    /// The newest epoch of each shard.
+    /// The data of each shard's newest epoch.
     pub shards: BTreeMap<u32, Found>,
-    /// Empty without [`Reader::with_metadata`].
+    /// The metadata changes. Empty unless [`Reader::with_metadata`] was used.
     pub metadata: MetadataLog,
 }
 
 impl Contents {
-    /// `None` if a later epoch of the shard was found.
+    /// Returns the entry for this epoch of the shard, or `None` if a later epoch was already found.
     fn shard(&mut self, shard: u32, epoch: u64) -> Option<&mut Found> {
         let found = self.shards.entry(shard).or_default();
         if found.epoch < epoch {
@@ -167,7 +172,8 @@ impl Contents {
         (found.epoch == epoch).then_some(found)
     }
 
-    /// These contents of a bucket together with those of its detour.
+    /// Returns these contents, read from the bucket, merged with the contents of the rows in the
+    /// fast store.
     fn with_rows(&self, rows: &Self) -> Self {
         let mut all = self.clone();
         for (shard, of_rows) in &rows.shards {
@@ -180,23 +186,26 @@ impl Contents {
     }
 }
 
-/// A pass over one journal. However long that is, it keeps only the blocks that no manifest covers yet, which their
-/// broker had in memory too.
+/// Reads one broker's journal. However long the journal is, the reader keeps only the blocks that
+/// no manifest covers yet, which that broker also held in memory.
 pub struct Reader {
     objects: Chain,
-    /// The detour that the last object states, and its rows.
+    /// The fast store state that the last bucket object records, and the reader for its rows.
     rows: Option<(Detour, Chain)>,
-    /// The new address of the detour's database, once its rows were found there.
+    /// The new address of the fast store's database, if the rows were found there instead of at the
+    /// recorded address.
     relocated: Option<String>,
-    /// What both have together, if there is a detour.
+    /// The merged contents of the bucket objects and the rows, if the journal uses a fast store.
     merged: Option<Contents>,
     losses: Vec<Loss>,
-    /// See [`Self::with_waiver`].
+    /// The CLI flag that declares an unreachable fast store lost, and whether it was given. See
+    /// [`Self::with_waiver`].
     waiver: Option<(&'static str, bool)>,
 }
 
 impl Reader {
-    /// Begins at the record's first object. It reads about half of `memory_bytes` ahead.
+    /// Creates a reader that starts at the record's first object, and reads ahead about half of
+    /// `memory_bytes`.
     pub fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
         Self {
             objects: Chain::new(broker, record, memory_bytes),
@@ -208,15 +217,16 @@ impl Reader {
         }
     }
 
-    /// Also collects the metadata.
+    /// Makes the reader also collect the journal's metadata changes.
     #[must_use]
     pub fn with_metadata(mut self) -> Self {
         self.objects.keeps_metadata = true;
         self
     }
 
-    /// If the operator has given this flag, the rows of a store that fails count as lost, unless a server answers. If not,
-    /// the error names it.
+    /// Sets the CLI `flag` with which the operator declares the fast store lost. If `is_given`, the
+    /// rows of a failing store count as lost, unless its server responds. Otherwise the error
+    /// message suggests the flag.
     pub(crate) fn with_waiver(mut self, flag: &'static str, is_given: bool) -> Self {
         self.waiver = Some((flag, is_given));
         self
@@ -226,49 +236,52 @@ impl Reader {
         std::iter::once(&self.objects).chain(self.rows.iter().map(|(_, rows)| rows))
     }
 
-    /// The number at which the journal ends in the bucket, as far as it was read.
+    /// Returns the object number at which the journal ends in the bucket, as far as it has been
+    /// read.
     pub fn end(&self) -> u64 {
         self.objects.end()
     }
 
-    /// Whether the journal cannot grow, in the bucket or in a detour.
+    /// Returns whether the journal can no longer grow, either in the bucket or in the fast store.
     pub fn is_fenced(&self) -> bool {
         self.chains().all(Chain::has_ended)
     }
 
-    /// All objects and rows before the end that cannot be read.
+    /// Returns all unreadable objects and rows before the end of the journal.
     pub fn losses(&self) -> &[Loss] {
         &self.losses
     }
 
-    /// The losses that no later round has made up for. Each may have had blocks or a manifest of any shard of the broker.
+    /// Returns the losses that no later upload round has made irrelevant. Each may have contained
+    /// blocks or a manifest of any shard of the broker.
     pub fn gaps(&self) -> impl Iterator<Item = &Loss> {
         self.chains().flat_map(Chain::gaps)
     }
 
-    /// The URL of the detour, if it has none of the journal's rows. It may then be the wrong server.
+    /// Returns the URL of the fast store if that store has none of the journal's rows, which
+    /// suggests that it is the wrong server.
     pub(crate) fn empty_detour(&self) -> Option<&str> {
         let (detour, rows) = self.rows.as_ref()?;
         rows.lacks_all_from(detour.first).then_some(&detour.url)
     }
 
-    /// What was read so far.
+    /// Returns the contents read so far.
     pub fn contents(&self) -> &Contents {
         self.merged.as_ref().unwrap_or(&self.objects.contents)
     }
 
-    /// What was read.
+    /// Consumes the reader and returns the contents that were read.
     pub fn finish(self) -> Contents {
         self.merged.unwrap_or(self.objects.contents)
     }
 
-    /// Reads on to the present end, also past losses. It changes nothing in either store.
+    /// Reads up to the journal's current end, skipping lost objects. Does not modify either store.
     ///
     /// # Errors
-    /// That of a request. A further call goes on from there.
+    /// Returns the error of a failed request. The next call resumes at the same position.
     pub async fn read(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
-        // A running broker deletes rows after an object has raised `first`. So a gap counts only if a later look at the
-        // bucket finds the same `first`.
+        // A running broker deletes rows after a bucket object has advanced `first`. A gap therefore
+        // counts only if a second read of the bucket finds the same `first`.
         let mut suspected = None;
         loop {
             self.objects.read(bucket).await?;
@@ -285,29 +298,31 @@ impl Reader {
         }
     }
 
-    /// Ends the journal, unless it has ended, and reads it up to there. A fence comes after all losses, so a lost
-    /// object can still be put back.
+    /// Fences the journal, unless it is already fenced, and reads it up to the fence. The fence is
+    /// placed after all lost objects, so a lost object can still be put back.
     ///
     /// # Errors
-    /// That of a request.
+    /// Returns the error of a failed request.
     pub async fn fence(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
         self.objects.read(bucket).await?;
         self.fence_at_end(bucket).await
     }
 
-    /// The same just after a read. The bucket comes first: its fence keeps the broker from opening or closing a detour.
+    /// Fences a journal that was just read to its end. The bucket is fenced first, because that
+    /// fence stops the broker from switching to or from the fast store.
     pub(crate) async fn fence_at_end(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
         self.objects.fence_at_end(bucket).await?;
         self.follow_detour(bucket, true).await
     }
 
-    /// Reads the rows that the last object needs.
+    /// Reads the rows in the fast store that the journal's last bucket object refers to.
     async fn follow_detour(
         &mut self,
         bucket: &Client<impl Bucket>,
         fences: bool,
     ) -> Result<(), Error> {
-        // Rows that were read for an earlier object may have been abandoned since.
+        // Start over if the recorded state has changed, because rows that were read for an earlier
+        // object may have been abandoned since.
         let stated = self.objects.detour.as_ref();
         if stated != self.rows.as_ref().map(|(detour, _)| detour) {
             self.rows = stated.map(|it| (it.clone(), self.objects.of_rows(it)));
@@ -329,7 +344,7 @@ impl Reader {
                         });
                         Some(usable.ok_or(error)?)
                     }
-                    // An older copy of the database may have taken the recorded address.
+                    // An older copy of the database may now be running at the recorded address.
                     Ok(()) if self.relocated.is_none() && rows.gaps().next().is_some() => {
                         let found = read_relocated(bucket, &self.objects, detour).await;
                         found.filter(|(.., moved)| moved.has_more_than(rows))
@@ -364,8 +379,10 @@ impl Reader {
     }
 }
 
-/// Reads rows from this process's own database, after their recorded address has failed or lacked some. Rows identify their database: only a replica
-/// or a copy has this cluster's and this journal's. One that lags is of use only when the operator has given up the recorded address.
+/// Reads the rows from this process's own configured database, after the recorded address failed or
+/// lacked rows. This is safe because only a replica or copy of the right database has rows of this
+/// cluster and journal. A lagging copy is used only if the operator has declared the recorded
+/// address lost.
 async fn read_relocated<B: Bucket>(
     bucket: &Client<B>,
     objects: &Chain,

@@ -1,5 +1,5 @@
-//! A broker's copy of all keys of its cluster, kept current by a watch. It may lag, so every change that is based on it
-//! is a compare-and-set.
+//! A broker's in-memory replica of all its cluster's keys in the metadata store, kept current by a
+//! watch. The replica may lag, so every change based on it is a compare-and-set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -21,23 +21,24 @@ pub(crate) type Stored<T> = (T, u64);
 
 #[derive(Default)]
 pub(crate) struct Replica {
-    /// It has all changes up to this revision; 0 until it was read.
+    /// The revision up to which the replica has all changes, or 0 before the first read.
     pub(crate) revision: u64,
     pub(crate) cluster: Stored<ClusterRecord>,
     pub(crate) counter: Stored<Counter>,
-    /// The highest id that a broker has taken.
+    /// The highest broker id that has been assigned.
     pub(crate) starts: BrokerId,
     pub(crate) brokers: BTreeMap<BrokerId, BrokerRecord>,
-    /// The revision of each of those records.
+    /// The revision of each record in `brokers`.
     pub(crate) registrations: BTreeMap<BrokerId, u64>,
     pub(crate) journals: BTreeMap<BrokerId, Stored<JournalRecord>>,
-    /// By number. One whose record cannot be read is `None`, and nobody touches it.
+    /// The shard records, indexed by shard number. An undecodable record is `None`, and no broker
+    /// touches that shard.
     pub(crate) shards: Vec<Option<Stored<ShardRecord>>>,
-    /// The revision up to which each live broker goes by the metadata.
+    /// The metadata revision that each live broker has applied.
     pub(crate) applied: BTreeMap<BrokerId, u64>,
-    /// Bytes per second, by shard. A shard keeps its rate when it moves.
+    /// Each shard's write rate in bytes per second. A shard keeps its rate when it moves.
     pub(crate) rates: Vec<u64>,
-    /// What `vela repair` asks for.
+    /// The current request of a running `vela repair`.
     pub(crate) repair: Option<Stored<repair::Request>>,
     pub(crate) stuck: BTreeMap<BrokerId, StuckRecord>,
     pub(crate) lock: Option<Stored<BrokerId>>,
@@ -45,19 +46,20 @@ pub(crate) struct Replica {
     pub(crate) metadata_bytes: u64,
 }
 
-/// The value of a key that holds one number.
+/// Parses a value that holds one decimal number.
 pub(crate) fn number(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// The record in an entry; `None` if the key is deleted or its value is no such record.
+/// Decodes the record in `entry`. Returns `None` if the key was deleted or its value cannot be
+/// decoded.
 pub(crate) fn record<M: Message + Default>(entry: &Entry) -> Option<M> {
     let record = M::decode(entry.value.clone()?);
     let complain = |error: &_| tracing::error!(key = entry.key, %error, "a key of the cluster in the metadata store cannot be read");
     record.inspect_err(complain).ok()
 }
 
-/// The last broker id, from the entry of `starts`.
+/// Parses the last assigned broker id from the entry of the `starts` key.
 pub(crate) fn starts_in(entry: &Entry) -> BrokerId {
     let value = entry.value.as_deref();
     value.and_then(format::parse_starts).unwrap_or(0)
@@ -141,7 +143,8 @@ impl Replica {
         };
     }
 
-    /// Forgets all but the metadata, and returns what to apply so that it is as these entries say.
+    /// Clears all state except the metadata. Returns the entries to apply so that the replica
+    /// matches the full snapshot `entries`.
     fn reset(&mut self, mut entries: Vec<Entry>, revision: u64) -> Vec<Entry> {
         let keys: BTreeSet<_> = entries
             .iter()
@@ -173,7 +176,8 @@ impl Replica {
         entries
     }
 
-    /// See [`Feature::RestorePoints`].
+    /// Returns whether the cluster's format supports restore points. See
+    /// [`Feature::RestorePoints`].
     pub(crate) fn has_points(&self) -> bool {
         self.cluster.0.allows(Feature::RestorePoints)
     }
@@ -187,12 +191,13 @@ impl Replica {
         self.shards.iter().flatten()
     }
 
-    /// Whether a broker has its lease, and has begun to work.
+    /// Returns whether a broker has a lease and has reported its applied metadata revision.
     fn is_ready(&self, id: BrokerId) -> bool {
         self.brokers.contains_key(&id) && self.applied.contains_key(&id)
     }
 
-    /// The oldest broker that works. Nothing breaks if two take themselves for it.
+    /// Returns the leader, which is the oldest ready broker. It is safe for two brokers to consider
+    /// themselves the leader.
     pub(crate) fn leader(&self) -> Option<BrokerId> {
         self.brokers.keys().copied().find(|id| self.is_ready(*id))
     }
@@ -206,7 +211,7 @@ impl Replica {
         self.is_ready(id) && self.brokers.get(&id).is_some_and(|broker| !broker.leaving)
     }
 
-    /// The brokers that take shards.
+    /// Returns the brokers that accept shards: those that are ready and not leaving.
     pub(crate) fn takers(&self) -> impl Iterator<Item = BrokerId> {
         self.brokers
             .keys()
@@ -214,12 +219,12 @@ impl Replica {
             .filter(|id| self.takes_shards(*id))
     }
 
-    /// Whether a repair wants no broker to have the shard.
+    /// Returns whether a running repair has requested that no broker own the shard.
     pub(crate) fn is_under_repair(&self, shard: u32) -> bool {
         (self.repair.as_ref()).is_some_and(|(it, _)| it.take == Some(shard))
     }
 
-    /// The broker that a shard is moving to, unless that has gone or is leaving.
+    /// Returns the broker that a shard is moving to, unless that broker is dead or leaving.
     pub(crate) fn next(&self, record: &ShardRecord) -> Option<BrokerId> {
         let next = (!self.is_under_repair(record.manifest.shard)).then_some(record.next);
         next.filter(|next| *next != record.owner && self.takes_shards(*next))
@@ -256,21 +261,23 @@ impl Replica {
     }
 }
 
-/// Whether a watch may go on where it broke. etcd may have been restored meanwhile, and would then skip changes. A read
-/// of the stamp fails in that case, unless a broker that has started since has set a new one.
+/// Returns whether a broken watch may resume at its last revision. If etcd was restored from a
+/// backup in the meantime, resuming would skip changes. Reading the `stamp` key fails in that case,
+/// unless a newly started broker has rewritten the key, which the `starts` check detects.
 async fn can_resume<H: Host>(node: &Node<H>) -> Result<bool, StoreError> {
     node.etcd.read(format::STAMP).await?;
     let (starts, _) = node.etcd.read(format::STARTS).await?;
     Ok(starts.first().map(starts_in) == Some(node.replica.borrow().starts))
 }
 
-/// Keeps the replica current, and tells the host of its changes.
+/// Keeps the replica current, and notifies the host of changes.
 pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
     let (mut view, mut is_current) = (View::default(), false);
     let mut term = 0;
     loop {
         let attempt = async {
-            // A new server may lack changes of keys with leases, which no stamp covers.
+            // Reload everything after a database failover: the new server may lack changes of
+            // leased keys, which the `stamp` key does not cover.
             is_current &= std::mem::replace(&mut term, node.etcd.guard().term()) == term;
             if !is_current || !can_resume(&node).await? {
                 let (entries, revision) = node.etcd.read("").await?;

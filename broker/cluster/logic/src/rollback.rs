@@ -1,10 +1,13 @@
-//! Notices an etcd that has lost changes, as after a restore from a snapshot.
+//! Detects a metadata store that has lost changes, for example after etcd was restored from a
+//! snapshot.
 //!
-//! etcd's own revision does not tell for long: it catches up when leases end or others write, and a restore can raise
-//! it. So each transaction of a broker that changes a lasting key also sets the key `stamp`, after it has checked that
-//! key. The *stamp* is that key's revision. Each journal object states the highest one that its writer knew.
+//! etcd's global revision reveals a rollback only briefly: it catches up as leases expire or other
+//! clients write, and a restore can raise it. So whenever a broker's transaction changes a key
+//! without a lease, the broker checks and then rewrites the key `stamp`. The *stamp* is the
+//! revision of that key. Each journal object records the highest stamp that its writer has seen.
 //!
-//! Only linearizable reads are judged, and only by what was known before they began. A member that lags raises no alarm.
+//! Only linearizable reads are checked, and only against values known before the read began. A
+//! lagging etcd member therefore causes no false alarm.
 
 mod failover;
 
@@ -31,19 +34,21 @@ use crate::replica::record;
 use crate::store::{Check, CoordinationStore, Entry, Lease, Op, StoreError};
 use crate::tasks::{Signal, within};
 
-/// Journals whose last objects a start reads at once.
+/// Number of journals whose last objects a starting broker reads concurrently.
 const JOURNALS_AT_ONCE: usize = 4;
-/// Objects of one journal that it tries, if they cannot be read.
+/// Number of trailing objects per journal to try if the last object is unreadable.
 const TRIES: usize = 3;
-/// How long it waits for the store of a detour, milliseconds. Brokers start without that.
+/// How long the startup check waits for a journal's fast store, in milliseconds. Brokers must be
+/// able to start without that store.
 const DETOUR_MS: u64 = 1000;
-/// How long a broker that has to end tries to upload what it has written there, milliseconds.
+/// How long a broker that must stop tries to upload the blocks that it has written to the fast
+/// store, in milliseconds.
 const UPLOAD_MS: u64 = 60_000;
 
-/// How long it tries to tell the other brokers, milliseconds.
+/// How long a broker tries to notify the other brokers of a rollback, in milliseconds.
 const MARK_MS: u64 = 30_000;
 
-/// What the operator is told.
+/// Returns the operator-facing error message for a metadata store that was rolled back.
 pub(crate) fn too_old(evidence: &str) -> String {
     format!(
         "the metadata store is older than the bucket, as after a restore from a snapshot or the promotion of a standby that \
@@ -72,7 +77,8 @@ async fn last_object(
         .unwrap_or_default())
 }
 
-/// The stamp in the last object or row of the journal with this record.
+/// Returns the metadata revision (stamp) in the last object or row of the journal whose record is
+/// `entry`.
 async fn last_stamp(buckets: &Buckets<'_, impl Bucket>, entry: &Entry) -> Result<u64, Error> {
     let id = entry.key.strip_prefix(JOURNALS);
     let id = id.and_then(|it| it.parse().ok());
@@ -100,11 +106,12 @@ async fn last_stamp(buckets: &Buckets<'_, impl Bucket>, entry: &Entry) -> Result
     Ok(object.stamp)
 }
 
-/// Compares etcd with the journals. They are read first: whatever they know, etcd had before. `bucket` is any store of the
-/// cluster.
+/// Checks that the metadata store is not older than the journals. The journals are read first,
+/// because the store had every revision before any journal recorded it. `bucket` can be any store
+/// of the cluster.
 ///
 /// # Errors
-/// `Refused` if etcd is older; otherwise those of the requests.
+/// Returns `Refused` if the metadata store is older, or the error of a failed request.
 pub(crate) async fn check_journals(
     etcd: &impl CoordinationStore,
     bucket: &Client<impl Bucket>,
@@ -136,8 +143,9 @@ pub(crate) async fn check_journals(
     Ok(())
 }
 
-/// [`check_journals`] for a broker that starts with the journal bucket `own_url`. If the cluster still names another, that
-/// may be gone. A take-over that needs it says so.
+/// Runs [`check_journals`] for a broker that starts with the journal bucket `own_url`. If the
+/// cluster still names a different bucket, failing to reach that bucket is tolerated. A takeover
+/// that needs the bucket reports the error.
 pub(crate) async fn check_start(
     etcd: &impl CoordinationStore,
     bucket: &Client<impl Bucket>,
@@ -154,13 +162,15 @@ pub(crate) async fn check_start(
     }
 }
 
-/// The etcd of a running broker. Once that has gone back, nothing is read from it or committed to it any more.
+/// Wraps the metadata store of a running broker. After a rollback is detected, all further reads
+/// and commits are rejected.
 pub(crate) struct Guard<E> {
     etcd: E,
-    /// The highest revision and the highest stamp that etcd has shown.
+    /// The highest global revision and the highest revision of the `stamp` key that the store has
+    /// returned.
     revision: Cell<u64>,
     stamp: Cell<u64>,
-    /// That of the cluster when the broker has registered.
+    /// The cluster's restore generation at the time when the broker registered.
     pub(crate) generation: Cell<u64>,
     binding: Binding,
     refusal: OnceCell<String>,
@@ -193,7 +203,7 @@ impl<E: CoordinationStore> Guard<E> {
         self.stop(too_old(evidence));
     }
 
-    /// Stops if another broker has found that the store has lost changes.
+    /// Stops using the store if `entries` show that another broker has detected lost changes.
     fn obey(&self, entries: &[Entry]) {
         let key = ended_key(self.generation.get());
         let reason = entries
@@ -224,7 +234,7 @@ impl<E: CoordinationStore> Guard<E> {
     }
 }
 
-/// Whether a change is of a key that has no lease.
+/// Returns whether `op` changes a persistent key, that is, a key without a lease.
 fn is_lasting(op: &Op) -> bool {
     match op {
         Op::Put(_, _, lease) => lease.is_none(),
@@ -258,7 +268,8 @@ impl<E: CoordinationStore> CoordinationStore for Guard<E> {
             let outcome = self.binding.request(self.etcd.commit(checks, ops)).await?;
             return Ok(outcome.inspect(|revision| self.note(*revision, 0)));
         }
-        // A new stamp in an old etcd would hide its age from everybody. A bound server refuses the commit itself.
+        // Check the stamp first, because rewriting it in a rolled-back etcd would hide the rollback
+        // from all brokers. A verified PostgreSQL server rejects the commit itself.
         if self.stamp.get() > 0 && !self.binding.has_server() {
             self.read(STAMP).await?;
         }
@@ -298,12 +309,13 @@ impl<E: CoordinationStore> CoordinationStore for Guard<E> {
     }
 }
 
-/// Ends the node when etcd has gone back. It also looks once in each lease, since a watch behind a proxy may not break.
+/// Stops the node when the metadata store has been rolled back. Also polls once per lease period,
+/// because a watch behind a proxy may not break.
 pub(crate) async fn watch<H: Host>(node: Rc<Node<H>>) {
     node.spawn(async |node| {
         loop {
             node.sleep(node.config.lease_ms).await;
-            // The lease's task reports that etcd is away.
+            // Ignore errors, because the lease renewal task reports an unavailable metadata store.
             drop(node.etcd.guard().read(STAMP).await);
         }
     });
@@ -312,7 +324,8 @@ pub(crate) async fn watch<H: Host>(node: Rc<Node<H>>) {
     let refusal = || guard.refusal.get().cloned();
     guard.has_refused.until(|| refusal().is_some()).await;
     let tell_others = within(node.clock(), MARK_MS, failover::stop_all(&node));
-    // A database that has lost metadata may have lost rows too, whose blocks are then only in memory.
+    // A database that has lost metadata may have lost journal rows too. Their blocks then exist
+    // only in memory, so upload them before stopping.
     let upload = within(node.clock(), UPLOAD_MS, detour::until_ended(&node));
     if join(upload, tell_others).await.0.is_none() {
         tracing::error!(

@@ -1,4 +1,6 @@
-//! Rounds, which make the beginning of the journal needless, and tell etcd of the shards' manifests.
+//! Upload rounds. Each round uploads the journal's committed blocks as per-shard segments, which
+//! makes the start of the journal obsolete, and publishes the shards' manifests to the metadata
+//! store.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -18,18 +20,22 @@ use crate::shard;
 use crate::store::{Check, CoordinationStore, Op};
 use crate::tasks::within;
 
-/// Objects at which a round begins, however little they hold: a take-over reads them all. Each round costs a request for
-/// each busy shard, so this is more than the default beat writes in the time of a round. Rows do not count, nor do the
-/// objects of a journal without a beat while it has blocks, whose age brings the round.
+/// Number of journal objects that triggers an upload round regardless of their size, because a
+/// takeover must read them all. A round costs one request per busy shard, so this limit exceeds the
+/// number of objects that the default write interval produces between rounds. Rows are not counted.
+/// Nor are the objects of a journal without a write interval while it holds blocks, because the age
+/// of those blocks triggers the round.
 const OBJECTS_MAX: u64 = 2048;
-/// Bytes a second that a broker's rounds add to etcd's history. Beyond that, etcd gets only every few rounds.
+/// Maximum rate in bytes per second at which a broker's upload rounds add to etcd's history. Above
+/// this rate, only some rounds are published.
 const RECORD_RATE: u64 = 8000;
-/// It still gets so many in the longest time between two rounds, since a take-over reads all that came after the last.
+/// Minimum number of upload rounds published per `round_ms` despite `RECORD_RATE`, because a
+/// takeover must read everything after the last published round.
 const RECORDS_MIN: u64 = 6;
-/// Objects that one request deletes.
+/// Maximum number of objects per delete request.
 const DELETIONS_MAX: u64 = 1000;
 
-/// A round that has ended well. See [`JournalRecord`].
+/// The result of a successful upload round. See [`JournalRecord`] for the fields.
 #[derive(Clone, Default)]
 struct Round {
     number: u64,
@@ -41,26 +47,27 @@ struct Round {
 
 #[derive(Default)]
 pub(crate) struct Rounds {
-    /// The number of the last round that has begun.
+    /// The number of the last upload round that has started.
     begun: Cell<u64>,
-    /// The next one was asked to begin by this time.
+    /// The deadline by which the next upload round was requested to start.
     asked_ms: Cell<Option<u64>>,
-    /// The number of the last round that somebody waits for.
+    /// The number of the last upload round that some task is waiting for.
     awaited: Cell<u64>,
     last: RefCell<Round>,
-    /// The number of the last round that the replica has, and its revision.
+    /// The number of the last upload round that is visible in the metadata replica, and its
+    /// revision.
     published: Cell<(u64, u64)>,
 }
 
-/// Has a round begin within this time, even if there is nothing to upload.
+/// Requests an upload round within `within_ms` milliseconds, even if there is nothing to upload.
 pub(crate) fn ask<H: Host>(node: &Node<H>, within_ms: u64) {
     let due = node.now().saturating_add(within_ms);
     (node.journal.rounds.asked_ms).update(|asked| Some(asked.map_or(due, |it| it.min(due))));
     node.journal.progress.notify();
 }
 
-/// The same, and returns when the replica has the round, with its revision. No take-over needs an object any more that
-/// was committed before the call.
+/// Requests an upload round, waits until it is visible in the metadata replica, and returns its
+/// revision. Afterwards, no takeover needs any journal object that was committed before this call.
 pub(crate) async fn published<H: Host>(node: &Node<H>, within_ms: u64) -> u64 {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let before = rounds.begun.get();
@@ -70,7 +77,7 @@ pub(crate) async fn published<H: Host>(node: &Node<H>, within_ms: u64) -> u64 {
     rounds.published.get().1
 }
 
-/// Returns when the journal is large or old enough for a round, or one was asked for.
+/// Waits until the journal is large or old enough for an upload round, or a requested round is due.
 async fn until_due<H: Host>(node: &Node<H>) {
     let (journal, config) = (&node.journal, &node.config);
     let is_large = || {
@@ -96,10 +103,12 @@ async fn until_due<H: Host>(node: &Node<H>) {
     }
 }
 
-/// Uploads the committed blocks of all shards as segments, whenever that is due.
+/// Runs the upload round task, which uploads the committed blocks of all shards as segments
+/// whenever a round is due.
 pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
     let (journal, rounds, config) = (&node.journal, &node.journal.rounds, &node.config);
-    // From the first round on etcd knows that the journal has objects, so the loss of all of them is noticed.
+    // Start with an immediate round. It records in the metadata store that the journal has objects,
+    // so that losing all of them is detected.
     rounds.asked_ms.set(Some(0));
     loop {
         until_due(&node).await;
@@ -112,7 +121,7 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
         let outcomes = loop {
             match within(node.clock(), PROBE_MS, &mut uploads).await {
                 Some(outcomes) => break outcomes,
-                // A full journal writes nothing, so it would not notice that the bucket has gone.
+                // A full journal writes nothing, so probe the bucket to detect an outage.
                 None if journal.held() >= config.held_bytes => journal.probe(node.now()),
                 None => {}
             }
@@ -132,7 +141,8 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
             rounds.asked_ms.set(Some(began_ms));
             continue;
         }
-        // Also those that have not changed: their last manifest may be before the cut.
+        // Also write the manifests of unchanged shards, because their last manifest may be in the
+        // part of the journal that is being released.
         let all: Vec<_> = node.shards.borrow().keys().copied().collect();
         journal.commit_manifests(all).await;
         journal.release_rows(cut).await;
@@ -152,8 +162,9 @@ pub(crate) async fn upload<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Writes the last round into the journal's record. That fails once a take-over has begun, so the objects that it reads
-/// stay. While etcd is away the journal grows, and nothing else happens.
+/// Publishes the last upload round in the journal's record in the metadata store. The update is
+/// rejected once a takeover has begun, so the objects that the takeover reads are not deleted.
+/// While the store is unavailable, the only effect is that the journal grows.
 pub(crate) async fn publish<H: Host>(node: Rc<Node<H>>) {
     let (me, rounds, progress) = (node.me.get(), &node.journal.rounds, &node.journal.progress);
     let stored = || node.replica.borrow().journals.get(&me).cloned();
@@ -184,7 +195,8 @@ pub(crate) async fn publish<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Pauses after a record of this size, unless somebody waits for the next.
+/// Rate-limits publishing: sleeps in proportion to the `bytes` of the last record, unless a task is
+/// waiting for the next round.
 async fn pace<H: Host>(node: &Node<H>, bytes: u64) {
     let (rounds, progress) = (&node.journal.rounds, &node.journal.progress);
     let pause_ms = (1000 * bytes / RECORD_RATE).min(node.config.round_ms / RECORDS_MIN);
@@ -192,7 +204,8 @@ async fn pace<H: Host>(node: &Node<H>, bytes: u64) {
     within(node.clock(), pause_ms, progress.until(is_awaited)).await;
 }
 
-/// In format 1, deletes the objects of the journal that etcd says are needless. In format 2 the leader does that.
+/// In format 1, deletes the journal objects that are obsolete according to the metadata store. From
+/// format 2 on, the leader deletes them.
 pub(crate) async fn trim<H: Host>(node: Rc<Node<H>>) {
     let (me, mut deleted) = (node.me.get(), 0);
     let recorded = |replica: &Replica| replica.journals.get(&me).map_or(0, |(it, _)| it.first);
@@ -212,7 +225,8 @@ pub(crate) async fn trim<H: Host>(node: Rc<Node<H>>) {
         let names: Vec<_> = (deleted..end)
             .map(|number| journal_name(me, number))
             .collect();
-        // What stays is deleted with the rest when the broker has ended.
+        // Objects that cannot be deleted now are deleted with the rest of the journal after the
+        // broker has stopped.
         if let Err(error) = node
             .bucket
             .retry(async || node.bucket.0.delete(&names).await)

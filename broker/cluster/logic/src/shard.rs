@@ -1,4 +1,5 @@
-//! A shard that this broker owns, below its log: what is in the bucket, and what only the journal has.
+//! The storage state of a shard that this broker owns: its files in the bucket, and the blocks that
+//! so far exist only in the journal.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -23,30 +24,36 @@ use crate::node::Node;
 use crate::tasks::Limit;
 use crate::wal::{Call, Notice};
 
-/// Segments after the checkpoint at which the next is due if it is small, and however large it is. A new owner reads them all.
+/// Number of segments since the last checkpoint at which a new checkpoint is due: `SEGMENTS_MIN` if
+/// the checkpoint is small, `SEGMENTS_MAX` regardless of its size. A new owner must read all these
+/// segments.
 const SEGMENTS_MIN: usize = 8;
 const SEGMENTS_MAX: usize = 64;
-/// What the request for a segment costs a new owner, in bytes that it could read instead.
+/// The cost of one segment request for a new owner, expressed as the equivalent number of bytes
+/// read.
 const REQUEST_BYTES: u64 = 128 << 10;
-/// Sorts that a broker runs at once, and merges, unless it has more threads for them; those of further shards wait.
+/// Maximum number of concurrent sorts and merges per broker, unless the broker has more worker
+/// threads than that. Jobs of further shards wait.
 const SORTS_MAX: usize = 4;
 const MERGES_MAX: usize = 2;
-/// A sorted file has the size of so many segments.
+/// The size of a sorted file, as a multiple of the segment size.
 const SORTED_SEGMENTS: u64 = 4;
 
 struct State {
     manifest: Manifest,
-    /// All segments that are not dropped, oldest first.
+    /// All segments that have not been dropped, oldest first.
     segments: Arc<Vec<SegmentRef>>,
-    /// The files of tables, and the catalogs.
+    /// The sizes of the table files and catalog files, in bytes.
     sizes: Arc<BTreeMap<FileId, u64>>,
-    /// The segments that nothing pointed into when the shard was loaded. They may have been deleted before.
+    /// The segments that were unreferenced when the shard was loaded. A previous owner may already
+    /// have deleted them.
     unused: BTreeSet<u64>,
-    /// The tables that running jobs write.
+    /// The ids of the tables that running jobs are writing.
     jobs: Vec<u64>,
-    /// The committed blocks after the manifest's last one. The journal counts and bounds them.
+    /// The committed blocks that are not yet uploaded as segments. The journal accounts for and
+    /// limits their memory.
     pending: VecDeque<Bytes>,
-    /// The last block that the log knows to be committed.
+    /// The last block whose commit has been reported to the shard's log.
     reported: u64,
     submitted: u64,
     checkpoints: u64,
@@ -58,7 +65,7 @@ impl State {
         self.manifest.last + self.pending.len() as u64
     }
 
-    /// Whether a committed block is in memory, or in a segment that is not dropped.
+    /// Returns whether a committed block is in memory or in a segment that has not been dropped.
     fn has_block(&self, seq: u64) -> bool {
         let index = self.segments.partition_point(|it| it.last < seq);
         seq > self.manifest.last || self.segments.get(index).is_some_and(|it| it.first <= seq)
@@ -81,9 +88,9 @@ pub(crate) struct Shard {
     state: RefCell<State>,
     notices: mpsc::UnboundedSender<Notice>,
     uploads: Limit,
-    /// Its log is closed.
+    /// Whether the shard's log is closed.
     closed: Arc<AtomicBool>,
-    /// Bytes of blocks that were committed since this was last taken.
+    /// Bytes of blocks committed since this counter was last read and reset.
     pub(crate) written: Cell<u64>,
 }
 
@@ -119,7 +126,8 @@ impl Shard {
         self.state.borrow().manifest.clone()
     }
 
-    /// Its files now. `None` once it is closed: the manifest that is handed over may lack later changes.
+    /// Returns a snapshot of the files that the shard needs. Returns `None` once the shard is
+    /// closed, because the manifest that is handed over may lack later changes.
     pub(crate) fn needed(&self) -> Option<Needed> {
         let state = self.state.borrow();
         (!self.is_closed()).then(|| Needed {
@@ -130,7 +138,7 @@ impl Shard {
         })
     }
 
-    /// Whether the bucket must have a file now.
+    /// Returns whether the shard currently needs `file` to exist in the bucket.
     pub(crate) fn needs(&self, file: File) -> bool {
         let state = self.state.borrow();
         let is_read = match file {
@@ -145,13 +153,13 @@ impl Shard {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// Whether no block is on its way into the journal.
+    /// Returns whether all submitted blocks are committed.
     pub(crate) fn is_quiet(&self) -> bool {
         let state = self.state.borrow();
         state.committed() == state.submitted
     }
 
-    /// The next block is committed.
+    /// Records that the shard's next block has been committed to the journal.
     pub(crate) fn commit(&self, block: Bytes) {
         self.written.update(|written| written + block.len() as u64);
         self.state.borrow_mut().pending.push_back(block);
@@ -169,7 +177,7 @@ impl Shard {
     }
 
     fn notify(&self, notice: Notice) {
-        // A log that has been dropped wants no outcome.
+        // Sending fails only if the log was dropped, in which case the notice is not needed.
         if self.notices.unbounded_send(notice).is_ok()
             && let Some(wake) = &self.state.borrow().wake
         {
@@ -183,12 +191,13 @@ impl Shard {
         }
     }
 
-    /// Has the engine write one from memory, unless one is under way.
+    /// Asks the engine to write a checkpoint from memory, unless a checkpoint is already in
+    /// progress.
     pub(crate) fn ask_for_checkpoint(&self) {
         self.report(WalEvent::CheckpointDue);
     }
 
-    /// What makes the shard's files, as they are now, readable on another thread.
+    /// Returns a closure that gives another thread read access to the shard's current files.
     fn disk<B: vela_object_store::Bucket + 'static>(
         &self,
     ) -> impl FnOnce(Rc<Files<B>>) -> ShardDisk<B> + Send + use<B> {
@@ -202,7 +211,8 @@ impl Shard {
     }
 }
 
-/// Whether the segments after a shard's checkpoint would cost a new owner more than that does.
+/// Returns whether replaying the segments since the last checkpoint would cost a new owner more
+/// than reading a checkpoint.
 fn is_checkpoint_due(manifest: &Manifest) -> bool {
     let segments = &manifest.segments;
     let replayed: u64 = segments.iter().map(|it| it.bytes + REQUEST_BYTES).sum();
@@ -210,7 +220,7 @@ fn is_checkpoint_due(manifest: &Manifest) -> bool {
     segments.len() >= SEGMENTS_MAX || (segments.len() >= SEGMENTS_MIN && is_outweighed)
 }
 
-/// Carries out a call on the log of a shard.
+/// Executes a request from the log of shard `number`.
 pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
     let Some(shard) = node.shards.borrow().get(&number).cloned() else {
         return broken!(
@@ -278,7 +288,8 @@ pub(crate) fn call<H: Host>(node: &Rc<Node<H>>, number: u32, call: Call) {
     }
 }
 
-/// Commits are reported by counting, and a take-over finds blocks by their epoch and number.
+/// Appends a block to the journal. The block must be the shard's next block, because commits are
+/// reported by counting, and a takeover finds blocks by epoch and sequence number.
 fn write<H: Host>(node: &Node<H>, shard: Rc<Shard>, block: Block) {
     let (mut state, header) = (shard.state.borrow_mut(), block.header());
     let found = (header.shard, header.epoch, header.seq);
@@ -299,8 +310,9 @@ fn bucket_error(error: Error) -> WalError {
     WalError::Bucket(format!("an answer: {error}"))
 }
 
-/// Deletes files that committed records and manifests have made needless, for every later owner too. In a cluster with
-/// points they stay for those, and the leader deletes them.
+/// Deletes files that committed records and manifests have made obsolete, for all later owners too.
+/// In a cluster with restore points, the files are kept for those points, and the leader deletes
+/// them later.
 fn delete<H: Host>(node: &Rc<Node<H>>, state: &State, mut doomed: Vec<(File, u64)>) {
     let shard = state.manifest.shard;
     doomed.retain(|(file, _)| may_delete(&state.manifest, *file));
@@ -334,7 +346,8 @@ async fn read<H: Host>(node: Rc<Node<H>>, shard: Rc<Shard>, token: u64, seq: u64
     shard.report(WalEvent::Read { token, seq, result });
 }
 
-/// Uploads the committed blocks that only the journal has. The manifest has them afterwards, but is not committed.
+/// Uploads the committed blocks that exist only in the journal as segments. The in-memory manifest
+/// then includes the segments, but is not committed yet.
 pub(crate) async fn upload<H: Host>(node: &Node<H>, shard: &Shard) -> Result<(), Error> {
     let upload = async {
         let (number, segment_bytes) = (shard.number, node.config.segment_bytes);
@@ -370,7 +383,8 @@ pub(crate) async fn upload<H: Host>(node: &Node<H>, shard: &Shard) -> Result<(),
     shard.uploads.run(1, upload).await
 }
 
-/// The engine deletes what a checkpoint covers, so this returns only when the manifest that names it is committed.
+/// Uploads a checkpoint. Returns only after the manifest that references the checkpoint is
+/// committed, because the engine then deletes the data that the checkpoint covers.
 async fn put_checkpoint<H: Host>(
     node: &Rc<Node<H>>,
     shard: &Shard,
@@ -391,7 +405,8 @@ async fn put_checkpoint<H: Host>(
     let checkpoint = StoredCheckpoint { segments, data };
     let put = async move |files: Rc<Files<_>>| files.put_checkpoint(number, name, checkpoint).await;
     let stored = node.writes.run_for(number, put).await?;
-    // The manifest of a shard that is being handed over must stay as it is. The next owner sweeps the checkpoint.
+    // The manifest of a shard that is being handed over must not change. The next owner deletes the
+    // orphaned checkpoint.
     if shard.is_closed() {
         return Ok(());
     }
@@ -417,8 +432,8 @@ async fn put_checkpoint<H: Host>(
     Ok(())
 }
 
-/// A job begins when the journal has its table id, which no later owner then uses, and the segments that its table may
-/// point into.
+/// Runs a sort or merge job. The job starts only after the journal has committed its table id, so
+/// that no later owner reuses the id, and the segments that its table may reference.
 async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
     if matches!(job, Work::Job(Job::Sort(_), _))
         && let Err(error) = upload(node, shard).await
@@ -435,7 +450,7 @@ async fn run_job<H: Host>(node: &Node<H>, shard: &Shard, job: Work) {
     if !shard.is_closed() {
         node.journal.commit_manifests([shard.number]).await;
     }
-    // The manifest that was handed over may lack the id.
+    // Skip the job, because the manifest that was handed over may lack the table id.
     if shard.is_closed() {
         return;
     }

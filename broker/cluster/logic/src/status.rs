@@ -1,73 +1,74 @@
-//! What a node tells its broker: the members and the shards of the cluster, and its own condition.
+//! The information that a cluster node reports to its broker: the cluster's members and shards, and
+//! the node's own status.
 
 use std::fmt;
 
 use bytes::Bytes;
 use vela_base::format::Format;
 
-/// The number of a broker process. Each start gets a higher one.
+/// The id of a broker process. Each start gets a higher id.
 pub type BrokerId = u64;
 
-/// A broker whose lease is running.
+/// A live broker of the cluster, that is, a broker with a valid lease.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Member {
-    /// The number of its process.
+    /// The id of the broker's process.
     pub id: BrokerId,
-    /// `host:webPort`, which stays the same over restarts.
+    /// The broker's name, `host:webPort`, which is stable across restarts.
     pub name: String,
-    /// Its ports and listeners, as its runtime has encoded them.
+    /// The broker's ports and listeners, as encoded by its runtime.
     pub address: Bytes,
-    /// It is stopping, and gets no more shards.
+    /// Whether the broker is stopping, and so accepts no more shards.
     pub leaving: bool,
 }
 
-/// Where a shard is.
+/// The ownership state of a shard.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct Placement {
-    /// Its owner; `None` if no live broker has it.
+    /// The shard's owner, or `None` if no live broker owns it.
     pub owner: Option<BrokerId>,
-    /// The broker that it is moving to.
+    /// The broker that the shard is moving to.
     pub next: Option<BrokerId>,
-    /// Rises with each change of the owner.
+    /// The ownership epoch, which increases with each change of owner.
     pub epoch: u64,
 }
 
-/// The cluster as of one revision of etcd.
+/// The cluster's members and shard ownership as of one revision of the metadata store.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct View {
-    /// This broker.
+    /// The id of this broker.
     pub me: BrokerId,
     /// The live brokers, oldest first. This broker is always among them.
     pub members: Vec<Member>,
-    /// By shard number.
+    /// The ownership of each shard, indexed by shard number.
     pub shards: Vec<Placement>,
-    /// What the brokers may write.
+    /// The storage format that brokers may write.
     pub format: Format,
 }
 
-/// Why a journal is written to the bucket, and not to the store of `journalUrl`.
+/// The reason why a journal is written to the bucket instead of the fast store at `journalUrl`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Reason {
-    /// The broker has not tried that store yet.
+    /// The broker has not tried the fast store yet.
     Starting,
-    /// The cluster has an earlier format.
+    /// The cluster's storage format is too old to allow a fast store.
     Upgrade,
-    /// A write has failed with this error.
+    /// A write to the fast store failed with this error.
     Failed(String),
-    /// The database has refused the login, with this error.
+    /// The database rejected the login with this error.
     LoginRefused(String),
-    /// The store works, but must not be relied on, for this reason.
+    /// The fast store works but is unsafe to rely on, for this reason.
     Unfit(String),
-    /// A write was not answered in time.
+    /// A write to the fast store timed out.
     Slow,
-    /// The broker writes more bytes a second than that store is to get.
+    /// The broker's write rate exceeds the limit for the fast store.
     Rate,
     /// The broker is stopping.
     Stopping,
 }
 
 impl Reason {
-    /// One word, for metrics.
+    /// Returns a one-word label for metrics.
     pub fn label(&self) -> &'static str {
         match self {
             Self::Starting => "starting",
@@ -97,66 +98,69 @@ impl fmt::Display for Reason {
     }
 }
 
-/// How a broker uses the store of its [detours](crate::format::Detour).
+/// The status of a broker's use of its journal's [fast store](crate::format::Detour).
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct DetourStatus {
-    /// The store, without a password.
+    /// The URL of the fast store, without a password.
     pub url: String,
-    /// Why the journal is in the bucket; `None` while it is in this store.
+    /// The reason why the journal is written to the bucket, or `None` while it is written to the
+    /// fast store.
     pub avoided: Option<Reason>,
-    /// Changes of the store, in either direction.
+    /// The number of switches between the bucket and the fast store, in either direction.
     pub switches: u64,
-    /// Rows written, without tests.
+    /// The number of rows written to the fast store, excluding test writes.
     pub objects: u64,
-    /// Bytes in those rows.
+    /// The total size in bytes of the rows written.
     pub bytes: u64,
 }
 
-/// The condition of a node, for metrics, health checks and `vela why`.
+/// The status of a cluster node, for metrics, health checks and `vela why`.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Status {
-    /// This broker is the leader.
+    /// Whether this broker is the leader.
     pub is_leader: bool,
-    /// The format that a version must know to use the cluster.
+    /// The storage format that a broker version must support to use the cluster.
     pub format: Format,
-    /// Why `vela upgrade` would be refused.
+    /// The reason why `vela upgrade` would be rejected, if any.
     pub upgrade_obstacle: Option<String>,
-    /// Why the lease is not renewed, or why other requests to etcd fail.
+    /// The reason why the lease is not being renewed, or why other metadata store requests fail.
     pub etcd_error: Option<String>,
-    /// Why the last write of the journal has failed, until one succeeds.
+    /// The error of the last failed journal write. Cleared when a write succeeds.
     pub journal_error: Option<String>,
-    /// Why the last round has failed, until one succeeds.
+    /// The error of the last failed upload round. Cleared when a round succeeds.
     pub upload_error: Option<String>,
     /// The shards that this broker owns and cannot load, each with the reason.
     pub load_errors: Vec<(u32, String)>,
     /// The names of the dead brokers whose shards the leader cannot take over, each with the reason.
     pub take_over_errors: Vec<(String, String)>,
-    /// How long the oldest write of the journal has been under way, milliseconds.
+    /// How long the oldest journal write has been in flight, in milliseconds.
     pub journal_wait_ms: u64,
-    /// For how long the journal has made no progress, milliseconds. A slow write makes some.
+    /// How long the journal has made no progress, in milliseconds. A slow write counts as progress.
     pub journal_stalled_ms: u64,
-    /// `None` if the journal has only one store.
+    /// The status of the journal's fast store, or `None` if the journal only uses the bucket.
     pub detour: Option<DetourStatus>,
-    /// Objects written to the journal, in both stores.
+    /// The number of journal objects written to the bucket and the fast store.
     pub journal_objects: u64,
-    /// Bytes in those objects.
+    /// The total size in bytes of the journal objects written.
     pub journal_bytes: u64,
-    /// Bytes of the journal that are in memory until they are uploaded as segments.
+    /// Bytes of journal data that are held in memory until they are uploaded as segments.
     pub held_bytes: u64,
-    /// The value of `held_bytes` at which publishes wait.
+    /// The limit for `held_bytes`, at which publishes wait.
     pub held_bytes_max: u64,
-    /// Rounds that have ended well.
+    /// The number of successful upload rounds.
     pub rounds: u64,
-    /// Dead brokers whose shards this broker has given to others.
+    /// The number of dead brokers whose shards this broker has taken over and freed for
+    /// reassignment.
     pub take_overs: u64,
-    /// Shards that this broker has loaded.
+    /// The number of shards that this broker has loaded.
     pub shards_loaded: u64,
-    /// Shards that this broker has handed over.
+    /// The number of shards that this broker has handed over.
     pub shards_released: u64,
-    /// Keys of metadata.
+    /// The number of metadata keys.
     pub metadata_keys: u64,
-    /// Bytes of those keys and their values.
+    /// The total size in bytes of the metadata keys and values.
     pub metadata_bytes: u64,
-    /// Bytes per second that each shard of the cluster writes, as its owner has last reported.
+    /// The write rate of each shard of the cluster in bytes per second, as last reported by its
+    /// owner.
     pub shard_rates: Vec<u64>,
 }

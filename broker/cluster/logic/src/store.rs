@@ -1,24 +1,26 @@
-//! What a broker asks of its metadata store. The terms are those of etcd, and PostgreSQL follows them.
-//! Keys are relative to the prefix of the cluster.
+//! The interface of a cluster's metadata store. It has etcd's semantics, which the PostgreSQL
+//! implementation emulates. Keys are relative to the cluster's prefix.
 
 use bytes::Bytes;
 
-/// Operations, and checks, in one transaction: etcd's default `--max-txn-ops`.
+/// Maximum number of operations, and of checks, in one transaction. This is etcd's default
+/// `--max-txn-ops`.
 pub const TRANSACTION_OPS_MAX: usize = 128;
 
 /// The id of a lease.
 pub type Lease = i64;
 
-/// Why a request has no outcome.
+/// The error of a request to the metadata store.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum StoreError {
-    /// The request may have taken effect, or may still do so.
+    /// The store did not respond. The request may have taken effect, or may still do so.
     #[error("the metadata store is unavailable: {0}")]
     Unavailable(String),
-    /// etcd has refused the request, and would do so again: wrong credentials, no permission, no space, no such lease.
+    /// The store rejected the request, and a retry would fail too: wrong credentials, no
+    /// permission, no space, or no such lease.
     #[error("the metadata store refuses the request: {0}")]
     Refused(String),
-    /// etcd no longer has the revision at which a watch was to begin.
+    /// The store has compacted the revision at which a watch was to begin.
     #[error("the metadata store has compacted its history")]
     Compacted,
     /// The request had no effect, because the server is not the one that the client is [bound](CoordinationStore::bind) to.
@@ -31,7 +33,7 @@ pub enum StoreError {
     Uninitialized(String),
 }
 
-/// A key as of a revision.
+/// A key with its value and revision, as returned by a read or a watch.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Entry {
     /// The key.
@@ -51,7 +53,7 @@ pub enum Check {
     Exists(String),
 }
 
-/// A change in a transaction. No two of them name the same key.
+/// An operation in a transaction. No two operations of a transaction may have the same key.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Op {
     /// Sets a key. With a lease, the key is deleted when the lease ends.
@@ -60,7 +62,8 @@ pub enum Op {
     Delete(String),
 }
 
-/// Single attempts at requests. Each but [`CoordinationStore::watch`] ends within a bounded time.
+/// A client of the cluster's metadata store. Each method makes a single attempt, and all except
+/// [`CoordinationStore::watch`] return within a bounded time.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait CoordinationStore {
     /// Prepares the store for a cluster that is being created or restored.
@@ -68,29 +71,33 @@ pub trait CoordinationStore {
         Ok(())
     }
 
-    /// Returns an id of the server that answers, which changes with each restart and failover. Reads, commits and watches that begin
-    /// later fail on any other server. `None` for a store whose own failovers lose nothing.
+    /// Binds the client to the server that currently responds, and returns a server id that changes
+    /// with each restart and failover. Later reads, commits and watches fail on any other server.
+    /// Returns `None` for a store whose failovers never lose data.
     async fn bind(&self) -> Result<Option<u64>, StoreError> {
         Ok(None)
     }
 
-    /// All keys that begin with `prefix`, in order, as of one revision; and that revision. The read is linearizable.
+    /// Returns all keys that start with `prefix` in sorted order, and the revision at which they
+    /// were read. The read is linearizable.
     async fn read(&self, prefix: &str) -> Result<(Vec<Entry>, u64), StoreError>;
 
-    /// Makes all changes if all checks hold, and returns the store's revision after them. `None`: a check has failed.
+    /// Atomically applies `ops` if all `checks` hold, and returns the store's resulting revision.
+    /// Returns `None` if a check fails.
     async fn commit(&self, checks: &[Check], ops: &[Op]) -> Result<Option<u64>, StoreError>;
 
-    /// Calls `apply` with the changes of all keys from revision `from` on, in order, until the watch breaks or its
-    /// member is cut off. After each call the keys are as of its last revision. It may leave out a change that a
-    /// later one of the same call replaces.
+    /// Calls `apply` with the changes of all keys from revision `from` on, in order, until the
+    /// watch breaks or its server is partitioned. After each call, the keys are consistent as of
+    /// the call's last revision. A change may be omitted if a later change in the same call
+    /// supersedes it.
     async fn watch(&self, from: u64, apply: &mut dyn FnMut(Vec<Entry>)) -> StoreError;
 
-    /// Makes a lease that ends after so many seconds without a renewal.
+    /// Creates a lease that expires after `seconds` without a renewal.
     async fn grant(&self, seconds: u64) -> Result<Lease, StoreError>;
 
-    /// Renews a lease. False if it has ended.
+    /// Renews a lease. Returns false if the lease has already expired or was revoked.
     async fn renew(&self, lease: Lease) -> Result<bool, StoreError>;
 
-    /// Ends a lease. One that has ended already is no error.
+    /// Revokes a lease. Succeeds even if the lease no longer exists.
     async fn revoke(&self, lease: Lease) -> Result<(), StoreError>;
 }

@@ -1,7 +1,8 @@
-//! *Stray* shards: etcd has no record of their owner's journal.
+//! Handles *stray* shards, whose owner has no journal record in the metadata store.
 //!
-//! Mostly a leader has given such a shard to a broker that was just ending, and the shard is free. But if the record was
-//! deleted by hand or is damaged, the journal has the shard's newest blocks. It then gets a record again, for a take-over.
+//! Usually the leader assigned such a shard to a broker that was just stopping, and the shard can
+//! simply be freed. But if the record was deleted manually or is damaged, the journal has the
+//! shard's newest blocks. The record is then recreated, so that a takeover can run.
 
 use std::rc::Rc;
 
@@ -21,7 +22,7 @@ pub(crate) fn all(replica: &Replica) -> impl Iterator<Item = &Stored<ShardRecord
     (replica.records()).filter(|(it, _)| it.owner != 0 && !replica.journals.contains_key(&it.owner))
 }
 
-/// Deals with stray shards whenever this broker leads.
+/// While this broker is the leader, frees or recovers shards whose owner has no journal record.
 pub(crate) async fn collect<H: Host>(node: Rc<Node<H>>) {
     let mut failure = None;
     loop {
@@ -35,7 +36,8 @@ pub(crate) async fn collect<H: Host>(node: Rc<Node<H>>) {
         let error = outcome.as_ref().err().map(Error::to_string);
         note(&mut failure, "look for a journal without a record", error);
         if outcome.is_err() {
-            // If it cannot reach the bucket, this write costs it the lease, and the next broker leads.
+            // Probe the journal: if the bucket is unreachable, this write stalls, the broker gives
+            // up its lease, and the next broker becomes the leader.
             node.journal.probe(node.now());
         }
         node.settle(seen, &outcome).await;
@@ -53,7 +55,8 @@ async fn collect_of_first_owner<H: Host>(
     let (storage, founding) = (node.open("")?, node.open(&cluster.journal_url)?);
     let buckets = Buckets::new(&cluster, &storage, &founding);
     let rebuilt = buckets.rebuild_record(&cluster, first.owner).await?;
-    // After the bucket: a fence may be that of a take-over which another leader has begun meanwhile.
+    // Read the record after reading the bucket, because a fence may belong to a takeover that
+    // another leader has started in the meantime.
     let name = key(JOURNALS, first.owner);
     let (entries, _) = node.etcd.read(&name).await.map_err(etcd_error)?;
     let entry = entries.iter().find(|it| it.key == name);

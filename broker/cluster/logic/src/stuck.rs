@@ -1,7 +1,9 @@
-//! Shards that are *stuck*: damage keeps them from being loaded or taken over, until an object is back or a repair has run.
+//! Tracks *stuck* shards, which cannot be loaded or taken over because of damage, until a missing
+//! object reappears or a repair has run.
 //!
-//! Clients wait for a shard that is merely away. So that they do not wait for these, the broker that has met the damage
-//! names them in `stuck/B`, with its lease. The key only decides how soon a request fails.
+//! Client requests normally wait for a temporarily unavailable shard. So that requests do not wait
+//! for stuck shards, the broker that found the damage lists the shards in the leased key `stuck/B`.
+//! The key only affects how soon a request fails.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,27 +18,28 @@ use crate::node::Node;
 use crate::replica::Replica;
 use crate::store::{CoordinationStore, Op};
 
-/// The prefix of the keys.
+/// The prefix of the keys in which brokers list their stuck shards.
 pub(crate) const STUCK: &str = "stuck/";
 
-/// Shards, each with the epoch in which it is stuck.
+/// The shards that a broker cannot serve because of damage, each with the affected epoch.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub(crate) struct StuckRecord {
     #[prost(btree_map = "uint32, uint64", tag = 1)]
     epochs: BTreeMap<u32, u64>,
 }
 
-/// What this broker has found.
+/// The damaged shards and journals that this broker has found.
 #[derive(Default)]
 pub(crate) struct Stuck {
-    /// Its own shards that it cannot load.
+    /// This broker's own shards that cannot be loaded.
     loads: RefCell<BTreeMap<u32, Manifest>>,
-    /// The dead brokers that it cannot take over.
+    /// The dead brokers whose journals this broker cannot take over.
     journals: RefCell<BTreeSet<BrokerId>>,
 }
 
 impl Stuck {
-    /// Those of its own that have no topic of a namespace. Nothing is known of a shard whose journal has a gap.
+    /// Returns this broker's unloadable shards that definitely have no topic in `namespace`. Shards
+    /// whose journal has a gap are never included, because their topics are unknown.
     pub(crate) fn without(&self, namespace: &str) -> Vec<u32> {
         let lacks = |it: &&Manifest| {
             it.namespaces
@@ -63,7 +66,8 @@ impl Stuck {
     }
 }
 
-/// Notes whether a shard of this broker is stuck. It must not be served before that is withdrawn.
+/// Records whether damage prevents a shard of this broker from loading. The flag must be cleared
+/// before the shard is served.
 pub(crate) fn note_load<H: Host>(node: &Node<H>, manifest: &Manifest, is_stuck: bool) {
     let was_stuck = match is_stuck {
         true => node
@@ -78,7 +82,7 @@ pub(crate) fn note_load<H: Host>(node: &Node<H>, manifest: &Manifest, is_stuck: 
     }
 }
 
-/// Notes whether the shards of a dead broker are stuck.
+/// Records whether damage prevents the takeover of a dead broker's shards.
 pub(crate) fn note_take_over<H: Host>(node: &Node<H>, dead: BrokerId, is_stuck: bool) {
     let has_changed = match is_stuck {
         true => node.stuck.journals.borrow_mut().insert(dead),
@@ -89,7 +93,7 @@ pub(crate) fn note_take_over<H: Host>(node: &Node<H>, dead: BrokerId, is_stuck: 
     }
 }
 
-/// Keeps this broker's key current.
+/// Keeps this broker's list of stuck shards in the metadata store up to date.
 pub(crate) async fn report<H: Host>(node: Rc<Node<H>>) {
     let (me, none) = (node.me.get(), StuckRecord::default());
     loop {
@@ -111,7 +115,7 @@ pub(crate) async fn report<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Tells the host what the keys of all brokers say.
+/// Notifies the host whenever the set of stuck shards reported by all brokers changes.
 pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
     let all = |replica: &Replica| {
         let named = replica.stuck.values().flat_map(|it| &it.epochs);

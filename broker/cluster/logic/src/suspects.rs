@@ -1,6 +1,8 @@
-//! Ends the lease of a broker whose port refuses connections, so that its shards do not wait for the lease to run out.
+//! Revokes the lease of a broker whose port refuses connections, so that the takeover of its shards
+//! need not wait for the lease to expire.
 //!
-//! A firewall can refuse too. The fence makes a mistake safe, and the rules here make it rare.
+//! A firewall can also refuse connections. Journal fencing makes a wrong suspicion safe, and the
+//! rules in this module make it rare.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +15,11 @@ use crate::node::Node;
 use crate::replica::Replica;
 use crate::store::CoordinationStore;
 
-/// A broker's name loses a lease in this way once in so many milliseconds.
+/// Minimum interval in milliseconds between lease revocations for the same broker name.
 const PAUSE_MS: u64 = 60_000;
 
-/// The brokers whose ports have taken a connection from this one, and refuse them now.
+/// The brokers whose ports accepted a connection from this broker before, and now refuse
+/// connections.
 #[derive(Default)]
 pub(crate) struct Suspects(RefCell<BTreeSet<BrokerId>>);
 
@@ -25,7 +28,9 @@ impl Suspects {
         self.0.borrow().contains(&broker)
     }
 
-    /// Those that `me` is to judge, as the oldest of the others. One that most brokers refuse is probably cut off itself.
+    /// Returns the suspected brokers whose leases `me` should revoke. Only the oldest unsuspected
+    /// broker revokes leases, and not if most brokers refuse its connections, because then it is
+    /// probably partitioned itself.
     fn accused<'a>(&self, replica: &'a Replica, me: BrokerId) -> Vec<&'a BrokerRecord> {
         let suspects = self.0.borrow();
         let mut accused = Vec::from_iter(suspects.iter().filter_map(|id| replica.brokers.get(id)));
@@ -63,7 +68,7 @@ pub(crate) async fn end_leases<H: Host>(node: Rc<Node<H>>) {
                 "another broker refuses connections, so its lease is ended"
             );
             spared_until.insert(broker.name, node.now() + PAUSE_MS);
-            // The monitor reports a failure, and the lease then runs out.
+            // `Monitor` reports a failed request, and the lease then expires normally.
             drop(node.etcd.revoke(broker.lease).await);
         }
     }

@@ -1,9 +1,12 @@
-//! Taking over from a broker whose lease has ended: fence its journal, upload what only that has, and free its shards.
+//! Takeover from a broker whose lease has expired: fences its journal, uploads the blocks that
+//! exist only in the journal, and frees its shards.
 //!
-//! Any number of brokers may do this at once, and the old one may still be running. They all find the same end, and
-//! compare-and-set picks one outcome. Nothing of the journal is deleted before its record in etcd is.
+//! Any number of brokers may run a takeover concurrently, and the old owner may still be running.
+//! All find the same end of the journal, and compare-and-set selects one result. No journal object
+//! is deleted before the journal's record in the metadata store.
 //!
-//! A journal that has a gap, or knows more than etcd, is neither fenced nor deleted. Its shards wait.
+//! A journal that has a gap, or is newer than the metadata store, is neither fenced nor deleted.
+//! Its shards stay unavailable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -29,14 +32,15 @@ use crate::replica::{Replica, Stored, record};
 use crate::rollback::too_old;
 use crate::store::{Check, CoordinationStore, Op, StoreError};
 
-/// Until a take-over that has failed is tried again, milliseconds.
+/// Delay before retrying a failed takeover, in milliseconds.
 const RETRY_MS: u64 = 500;
-/// The same after a failure that only an operator can mend, unless the lost object is back or was given up.
+/// Retry delay in milliseconds after a failure that only an operator can fix. The wait ends early
+/// if the lost object reappears or a repair discards it.
 const BLOCKED_MS: u64 = 30_000;
-/// Time between two looks for a lost object, milliseconds.
+/// Interval for checking whether a lost journal object has reappeared, in milliseconds.
 const LOOK_MS: u64 = 1000;
 
-/// The records of all shards that etcd has, by number.
+/// All shard records in the metadata store, keyed by shard number.
 type Records = BTreeMap<u32, Stored<ShardRecord>>;
 
 #[derive(Debug, thiserror::Error)]
@@ -57,22 +61,24 @@ enum Failure {
     Unrecorded(u32),
     #[error("an invariant is broken, which the log names")]
     Broken,
-    /// Somebody else was first, or the replica lags.
+    /// Another broker changed the records first, or the local replica is lagging.
     #[error("the metadata store has changed meanwhile")]
     Conflict,
 }
 
-/// What the attempts at one takeover have achieved.
+/// The progress of a takeover, which is kept across attempts.
 ///
-/// A journal has up to thousands of objects, so a bucket that throttles fails some request of nearly every pass. The next attempt
-/// therefore continues where the failed one has ended.
+/// A journal can have thousands of objects, so with a throttling bucket nearly every full read has
+/// a failed request. The next attempt therefore resumes where the failed attempt stopped.
 pub(crate) struct Progress {
     began_ms: u64,
-    /// What was read of the journal, and the revision of the journal's record at which the read began.
+    /// The partially advanced journal reader, and the revision of the journal's record when reading
+    /// began.
     read: Option<(Reader, u64)>,
 }
 
-/// Makes one attempt, and waits after a failure. Returns the progress if the next attempt can use it.
+/// Makes one takeover attempt, and backs off after a failure. Returns the progress if the next
+/// attempt can resume from it.
 pub(crate) async fn attempt<H: Host>(
     node: &Node<H>,
     dead: BrokerId,
@@ -84,7 +90,8 @@ pub(crate) async fn attempt<H: Host>(
         read: None,
     });
     let mut outcome = take_over(node, dead, &mut progress).await;
-    // Whoever has finished first deletes the objects, which looks like a loss.
+    // The broker that finishes the takeover first deletes the journal's objects, which looks like a
+    // loss. Check that the record still exists.
     let has_record = [Check::Exists(key(JOURNALS, dead))];
     if matches!(
         outcome,
@@ -143,13 +150,14 @@ fn report<H: Host>(node: &Node<H>, name: &str, began: u64, outcome: &Result<usiz
             status
                 .take_over_errors
                 .push((name.to_owned(), error.to_string()));
-            // If it cannot reach the bucket, this write costs it the lease, and the next broker leads.
+            // Probe the journal: if the bucket is unreachable, this write stalls, the broker gives
+            // up its lease, and the next broker becomes the leader.
             node.journal.probe(node.now());
         }
     }
 }
 
-/// The first object of a loss, if it is back.
+/// Reads the first object of a lost range, to check whether it has reappeared.
 async fn get_lost<H: Host>(node: &Node<H>, loss: &Loss) -> Result<JournalObject, Error> {
     let stored = node.replica.borrow().journals.get(&loss.broker).cloned();
     let store = loss
@@ -163,7 +171,8 @@ async fn get_lost<H: Host>(node: &Node<H>, loss: &Loss) -> Result<JournalObject,
     .await
 }
 
-/// Returns when it is worth reading the whole journal again.
+/// Waits until the damage may be fixed or `BLOCKED_MS` has passed, so that reading the whole
+/// journal again is worthwhile.
 async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Loss>) {
     let is_repaired = |replica: &Replica| {
         let is_needless = loss.is_some() && replica.records().all(|(it, _)| it.owner != dead);
@@ -180,8 +189,9 @@ async fn await_remedy<H: Host>(node: &Node<H>, dead: BrokerId, loss: Option<&Los
     }
 }
 
-/// Returns when this broker has written to the bucket, and the other one has had time to do the same. False if that one
-/// is to be left alone: it may have let its lease end only because the bucket was away for all.
+/// Writes to the bucket, and then gives broker `name` time to do the same. Returns false if that
+/// broker must not be taken over, because its lease may have expired only due to a bucket outage
+/// that affected all brokers.
 async fn is_gone<H: Host>(node: &Node<H>, name: &str) -> bool {
     let (journal, began) = (&node.journal, node.now());
     let before = journal.cut().number;
@@ -195,7 +205,8 @@ async fn is_gone<H: Host>(node: &Node<H>, name: &str) -> bool {
     !is_back && !node.lease.is_cautious(node.now())
 }
 
-/// Marks a journal as taken, which ends its broker. Returns its record.
+/// Marks a journal as taken over, which stops its broker from registering again. Returns the
+/// journal's record.
 async fn mark<H: Host>(node: &Node<H>, dead: BrokerId) -> Result<Stored<JournalRecord>, Failure> {
     require(invariant!(
         dead != node.me.get(),
@@ -232,8 +243,9 @@ fn require(holds: bool) -> Result<(), Failure> {
     holds.then_some(()).ok_or(Failure::Broken)
 }
 
-/// Reads the shards' records, and checks that what was read of the journal is whole and fits them. They are read after
-/// the journal, so they have every epoch in which its broker has committed anything.
+/// Reads the shard records, and checks that the journal read so far is complete and consistent with
+/// them. The records are read after the journal, so they include every epoch in which its broker
+/// committed data.
 async fn check<H: Host>(
     node: &Node<H>,
     dead: BrokerId,
@@ -260,7 +272,8 @@ async fn check<H: Host>(
             missing = missing.or(block.map(|it| Failure::MissingBlock(*shard, it)));
         } else if manifest.epoch < found.epoch || manifest.last < found.last() {
             if manifest.epoch < found.epoch && node.etcd.guard().term() > 0 {
-                // Otherwise another owner would reach that epoch, and the check would pass.
+                // Treat this as a rollback of the store now. Otherwise another owner would
+                // eventually reach that epoch, and the check would pass.
                 node.etcd.guard().refuse(&format!(
                     "journal {dead} has a later epoch of shard {shard}"
                 ));
@@ -268,13 +281,14 @@ async fn check<H: Host>(
             return Err(Failure::Outdated(*shard));
         }
     }
-    // A gap does not matter once all shards are handed over or repaired.
+    // A gap in the journal does not matter once all shards of the dead broker are handed over or
+    // repaired.
     let is_needed = records.values().any(|(it, _)| it.owner == dead);
     let gap = reader.gaps().next().filter(|_| is_needed).cloned();
     gap.map(Failure::Gap).or(missing).map_or(Ok(records), Err)
 }
 
-/// Returns the number of shards that it has freed.
+/// Runs the takeover of broker `dead`, and returns the number of freed shards.
 async fn take_over<H: Host>(
     node: &Node<H>,
     dead: BrokerId,
@@ -313,7 +327,7 @@ async fn take_over<H: Host>(
     if !node.replica.borrow().has_points() {
         match list(&node.bucket, dead, journal.first).await {
             Ok(mut objects) => {
-                // The fence at the end stays for ever: the broker may wake up at any time.
+                // Keep the final fence forever, because the old broker may resume at any time.
                 objects.remove(&end);
                 delete_objects(&node.bucket, dead, objects).await;
             }
@@ -323,7 +337,8 @@ async fn take_over<H: Host>(
     Ok(freed)
 }
 
-/// Frees the shards of a dead broker, and returns their number. If an upload fails, the shards that were ready by then are freed.
+/// Frees the shards of a dead broker, and returns how many were freed. If an upload fails, the
+/// shards whose uploads had completed are still freed.
 async fn free_all<H: Host>(
     node: &Node<H>,
     dead: BrokerId,
@@ -350,7 +365,8 @@ async fn free_all<H: Host>(
     outcome.map(|()| freed.len())
 }
 
-/// Uploads the blocks of a shard that only the journal has, and returns the record that frees it.
+/// Uploads a shard's blocks that exist only in the journal, and returns the updated record that
+/// marks the shard as unassigned.
 async fn free<H: Host>(
     node: &Node<H>,
     (mut record, revision): Stored<ShardRecord>,
@@ -384,10 +400,12 @@ pub(crate) async fn delete_objects(
     }
 }
 
-/// Deletes what is left of the journals that have no record any more, other than fences.
+/// Deletes the remaining objects, except fences, of journals that no longer have a record in the
+/// metadata store.
 pub(crate) async fn sweep_journals<H: Host>(node: Rc<Node<H>>) {
     let bucket = &node.bucket;
-    // A broker that has registered since has a higher id.
+    // Remember the highest broker id, so that the journal of a broker that registers later is not
+    // deleted.
     let starts = node.replica.borrow().starts;
     let known: BTreeSet<_> = node.replica.borrow().journals.keys().copied().collect();
     let has_ended = |id| !known.contains(&id) && id <= starts;
@@ -401,7 +419,7 @@ pub(crate) async fn sweep_journals<H: Host>(node: Rc<Node<H>>) {
         bucket
             .retry(async || bucket.0.list(JOURNAL, &mut found).await)
             .await?;
-        // A single object is the fence.
+        // If a journal has only one object left, that object is the fence.
         for (id, numbers) in journals
             .into_iter()
             .filter(|(_, numbers)| numbers.len() > 1)

@@ -1,4 +1,4 @@
-//! Tasks that share one thread, and how they wait for each other.
+//! A single-threaded task spawner and synchronization primitives for its tasks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use futures_util::StreamExt;
 use futures_util::future::{Either, LocalBoxFuture, select};
 use vela_object_store::Clock;
 
-/// Starts tasks. Whoever starts one bounds their number.
+/// Spawns tasks on the current thread. Callers must limit the number of tasks that they spawn.
 pub(crate) struct Spawner {
     sender: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
     receiver: Cell<Option<mpsc::UnboundedReceiver<LocalBoxFuture<'static, ()>>>>,
@@ -27,7 +27,7 @@ impl Default for Spawner {
 
 impl Spawner {
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        // Fails only when `run` was dropped, which ends all tasks.
+        // Sending fails only if the future of `run` was dropped, which cancels all tasks.
         let _ = self.sender.unbounded_send(Box::pin(task));
     }
 
@@ -42,12 +42,13 @@ impl Spawner {
 /// Wakes the tasks that wait for some state to change.
 #[derive(Default)]
 pub(crate) struct Signal {
-    /// One for each wait, by its ticket. Wakers cannot be compared: in an optimised build a clone may differ from its original.
+    /// The waker of each waiting task, keyed by a ticket. Wakers cannot be compared instead,
+    /// because in an optimized build a clone may differ from its original.
     wakers: RefCell<BTreeMap<u64, Waker>>,
     last_ticket: Cell<u64>,
 }
 
-/// Takes its waker along when it ends.
+/// A waiter's registration with a `Signal`. Dropping it removes the waker.
 struct Wait<'a> {
     signal: &'a Signal,
     ticket: u64,
@@ -76,7 +77,8 @@ impl Signal {
         self.wakers.take().into_values().for_each(Waker::wake);
     }
 
-    /// Returns when `holds` does. It is tried now, and after each notification.
+    /// Waits until the predicate `holds` returns true. The predicate is evaluated immediately and
+    /// after each notification.
     pub(crate) async fn until(&self, mut holds: impl FnMut() -> bool) {
         let mut wait = Wait {
             signal: self,
@@ -93,7 +95,7 @@ impl Signal {
     }
 }
 
-/// Bounds how many tasks do something at once.
+/// A single-threaded semaphore that limits how many tasks run an operation concurrently.
 #[derive(Default)]
 pub(crate) struct Limit {
     running: Cell<usize>,
@@ -105,7 +107,7 @@ impl Limit {
         self.running.get()
     }
 
-    /// Does `work` when fewer than `most` others do theirs.
+    /// Runs `work` as soon as fewer than `most` other operations are running.
     pub(crate) fn run<T>(
         &self,
         most: usize,
@@ -114,7 +116,8 @@ impl Limit {
         self.run_as(1, most, work)
     }
 
-    /// [`Self::run`] for work that counts `times` times. It runs alone if that is more than `most`.
+    /// Like [`Self::run`], for work that takes `times` permits. The work runs alone if `times`
+    /// exceeds `most`.
     pub(crate) async fn run_as<T>(
         &self,
         times: usize,
@@ -125,7 +128,8 @@ impl Limit {
         work.await
     }
 
-    /// Takes so many places when they are free. Their number may change whenever one is left.
+    /// Waits for `times` free permits and acquires them. The limit `most` is evaluated again
+    /// whenever a permit is released.
     pub(crate) async fn enter(&self, times: usize, most: impl Fn() -> usize) -> Place<'_> {
         let has_room = || self.running.get() + times <= most();
         self.ended.until(has_room).await;
@@ -134,7 +138,7 @@ impl Limit {
     }
 }
 
-/// Places of a [`Limit`], until this is dropped.
+/// Permits acquired from a [`Limit`], which are released on drop.
 pub(crate) struct Place<'a>(&'a Limit, usize);
 
 impl Drop for Place<'_> {
@@ -144,7 +148,7 @@ impl Drop for Place<'_> {
     }
 }
 
-/// The output of `work`; `None` if it takes longer than `ms`, and then it is dropped.
+/// Runs `work` with a timeout of `ms` milliseconds. On timeout, drops `work` and returns `None`.
 pub(crate) async fn within<T>(
     clock: &impl Clock,
     ms: u64,

@@ -1,11 +1,14 @@
-//! Changes the cluster's record once all brokers are ready: raises the format, or gives up the journal bucket.
+//! Updates the cluster's record once all brokers are ready, to raise the storage format or to stop
+//! using the separate journal bucket.
 //!
-//! A broker checks the cluster's record only before it registers. So the same transaction gives `starts` the suffix of
-//! the format. An earlier version takes such a value for a key that does not exist, and its registration fails.
+//! A broker checks the cluster's record only before it registers. The same transaction therefore
+//! appends a format suffix to the value of `starts`. An earlier version treats such a value as a
+//! missing key, so its registration fails.
 //!
-//! Beyond [`Format::AUTOMATIC`] only `vela upgrade` raises the format, in two steps. The first shuts earlier versions out.
-//! The second lets the brokers write the format, once the restore points have it. Otherwise a restore would continue a
-//! point of the old format with journals of the new one.
+//! Beyond [`Format::AUTOMATIC`], only `vela upgrade` raises the format, in two steps. The first
+//! step locks out earlier versions. The second step allows brokers to write the new format, once
+//! the restore points have it. Otherwise a restore could replay journals of the new format onto a
+//! restore point of the old format.
 
 use std::rc::Rc;
 
@@ -25,16 +28,18 @@ use crate::rounds;
 use crate::store::{Check, CoordinationStore, Op, StoreError};
 use crate::tasks::within;
 
-/// The leader waits for so many leases, so that an earlier version that is only restarting can come back.
+/// Number of lease periods that the leader waits before an automatic upgrade, so that a restarting
+/// broker of an earlier version can rejoin.
 const PATIENCE_LEASES: u64 = 2;
-/// `vela upgrade` is answered within this time, milliseconds.
+/// Timeout for responding to `vela upgrade`, in milliseconds.
 const REQUEST_MS: u64 = 20_000;
 const HALF_DONE: &str =
     "earlier versions are shut out, and the leader does the rest when it can store restore points";
 
-/// The record that this broker is to store now, if any.
+/// Returns the updated cluster record that this broker should store now, if any.
 ///
-/// Journals count and not leases: a broker whose lease has ended may go on deleting until it is taken over.
+/// The decision is based on journal records rather than leases, because a broker whose lease has
+/// expired may keep deleting files until it is taken over.
 fn due<H: Host>(node: &Node<H>, replica: &Replica) -> Option<ClusterRecord> {
     let (old, journals) = (&replica.cluster.0, replica.journals.values());
     if old.format == 0 || replica.leader() != Some(node.me.get()) {
@@ -54,7 +59,8 @@ fn due<H: Host>(node: &Node<H>, replica: &Replica) -> Option<ClusterRecord> {
     (new != *old).then_some(new)
 }
 
-/// Stores the record that `wanted` gives for a replica that knows all brokers, and waits for the outcome.
+/// Stores the cluster record that `wanted` returns, provided that the replica knows all registered
+/// brokers. Then waits until the replica reflects the outcome.
 async fn change<H: Host>(node: &Node<H>, wanted: impl Fn(&Replica) -> Option<ClusterRecord>) {
     let seen = node.replica.borrow().revision;
     node.settle(seen, &store(node, wanted).await).await;
@@ -67,7 +73,7 @@ async fn store<H: Host>(
     let (found, _) = node.etcd.read(STARTS).await?;
     let (checks, ops) = {
         let replica = node.replica.borrow();
-        // The replica then knows every broker that has registered.
+        // If the replica has the current `starts` value, it knows every broker that has registered.
         let starts = found
             .first()
             .filter(|it| it.value.as_deref().and_then(parse_starts) == Some(replica.starts));
@@ -88,7 +94,7 @@ async fn store<H: Host>(
     node.etcd.commit(&checks, &ops).await
 }
 
-/// Changes the record whenever that is due.
+/// Runs the task that applies automatic changes to the cluster's record whenever they are due.
 pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
     let patience = PATIENCE_LEASES * node.config.lease_ms;
     loop {
@@ -103,7 +109,7 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// What keeps the cluster from the newest format.
+/// Returns the reason why the cluster cannot be upgraded to the newest format, if any.
 pub(crate) fn obstacle(replica: &Replica) -> Option<String> {
     if replica.cluster.0.format() >= Format::NEWEST {
         return None;
@@ -117,12 +123,13 @@ pub(crate) fn obstacle(replica: &Replica) -> Option<String> {
             (_, false) => format!("{name} ran an earlier version, and is not taken over yet"),
         }
     });
-    // Its version is not known.
+    // A running repair command blocks the upgrade, because its version is unknown.
     let repair = (replica.repair.iter()).map(|_| "`vela repair` is running".to_owned());
     Some(Vec::from_iter(brokers.chain(repair)).join("; ")).filter(|it| !it.is_empty())
 }
 
-/// The record after the first step of `vela upgrade`, if that is possible and not done.
+/// Returns the cluster record after the first step of `vela upgrade`, or `None` if that step is
+/// blocked or already done.
 fn raised(replica: &Replica) -> Option<ClusterRecord> {
     let old = &replica.cluster.0;
     let is_due = old.format > 0 && old.format() < Format::NEWEST && obstacle(replica).is_none();
@@ -133,7 +140,8 @@ fn raised(replica: &Replica) -> Option<ClusterRecord> {
     })
 }
 
-/// `vela upgrade`: makes the first step, and waits for the second.
+/// Handles `vela upgrade`: performs the first step, which locks out earlier versions, and waits for
+/// the leader to complete the second.
 pub(crate) async fn on_request<H: Host>(node: Rc<Node<H>>, reply: Reply<()>) {
     let is_raised = || node.replica.borrow().cluster.0.format() >= Format::NEWEST;
     let upgrade = async {
@@ -152,18 +160,20 @@ pub(crate) async fn on_request<H: Host>(node: Rc<Node<H>>, reply: Reply<()>) {
         ),
     };
     let outcome = within(node.clock(), REQUEST_MS, upgrade).await;
-    // The reply fails only if nobody waits for it any more.
+    // Sending the reply fails only if the requester is no longer waiting.
     drop(reply.send(outcome.unwrap_or_else(|| Err(late()))));
 }
 
-/// Makes the second step whenever this broker leads.
+/// While this broker is the leader, performs the second step of an upgrade: stores restore points
+/// of the new format, and then allows brokers to write that format.
 pub(crate) async fn complete<H: Host>(node: Rc<Node<H>>) {
     let mut failure = None;
     loop {
         node.until(|it| it.cluster.0.earlier_format > 0 && it.leader() == Some(node.me.get()))
             .await;
         let begun = node.replica.borrow().cluster.0.clone();
-        // Two, because a restore takes the one before if the newest is lost.
+        // Store two restore points, because a restore falls back to the previous point if the
+        // newest is lost.
         let stored = async {
             points::store(&node).await?;
             points::store(&node).await
@@ -185,7 +195,8 @@ pub(crate) async fn complete<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Logs the changes of the record. Once there are points, it has etcd get manifests of this broker whose files are kept.
+/// Logs changes of the cluster's record. Once the format supports restore points, requests an
+/// upload round, so that the metadata store gets manifests whose files this broker keeps.
 pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
     let me = node.me.get();
     loop {
@@ -212,12 +223,13 @@ pub(crate) async fn follow<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Returns when no earlier version can miss a detour: it can neither join the cluster, nor restore its newest point.
+/// Waits until it is safe to use a fast store for the journal: earlier versions, which would ignore
+/// that store, can neither join the cluster nor restore its newest point.
 pub(crate) async fn until_detours<H: Host>(node: &Node<H>) {
     node.until(|it| it.cluster.0.allows(Feature::Detours)).await;
     let has_point = async || {
         let (counter, _) = node.replica.borrow().counter;
-        // The last one may still be on its way.
+        // Also consider the previous restore point, because the latest may still be uploading.
         let number = counter.number.saturating_sub(2);
         if let Some(id) = newest_after(&node.bucket, Counter { number, ..counter }).await?
             && Point::load(&node.bucket, id)

@@ -1,4 +1,5 @@
-//! The log of a shard in a cluster, as its core sees it. The node does the work.
+//! The core-side handle of a shard's log in a cluster. It forwards all operations to the cluster
+//! node.
 
 use bytes::Bytes;
 use futures_channel::mpsc;
@@ -10,7 +11,8 @@ use vela_log::wal::{Segment, Space, Wake, Wal, WalError, WalEvent};
 use crate::Handle;
 use crate::handle::Command;
 
-/// A call on the log of a shard. The engine bounds how many of each kind are under way.
+/// A request from a shard's log to the cluster node. The engine limits the number of in-flight
+/// requests of each kind.
 pub(crate) enum Call {
     Write(Block),
     Read { token: u64, seq: u64 },
@@ -23,17 +25,19 @@ pub(crate) enum Call {
     Close,
 }
 
-/// What the node reports to a log: at most one for each call, and for each upgrade.
+/// A notification from the cluster node to a shard's log. There is at most one per request and per
+/// format upgrade.
 pub(crate) enum Notice {
     Event(WalEvent),
-    /// Precedes the answer to a checkpoint.
+    /// The shard's current segments, sent just before the completion of a checkpoint.
     Segments(Vec<Segment>),
 }
 
-/// Gathers the blocks that the logs of one core submit in a turn. Sent one by one, the first would wake the node, and a
-/// journal without a beat would write it alone.
+/// Batches the blocks that the logs of one core submit in one event loop iteration. If the blocks
+/// were sent individually, the first would wake the node, and a journal without a write interval
+/// would write it alone.
 pub struct Outbox {
-    /// `None` until there is a log.
+    /// The handle of the cluster node, or `None` until the first log is adopted.
     node: Option<Handle>,
     sender: mpsc::UnboundedSender<Block>,
     blocks: mpsc::UnboundedReceiver<Block>,
@@ -51,25 +55,27 @@ impl Default for Outbox {
 }
 
 impl Outbox {
-    /// Has the further blocks of a log wait for [`Self::send`].
+    /// Routes all further blocks of `wal` through this outbox, where they wait for [`Self::send`].
     pub fn adopt(&mut self, wal: &mut BucketWal) {
         self.node = Some(wal.node.clone());
         wal.outbox = Some(self.sender.clone());
     }
 
-    /// Hands the blocks to the node.
+    /// Sends the collected blocks to the cluster node.
     #[inline]
     pub fn send(&mut self) {
         let Some(node) = &self.node else { return };
         let blocks = Vec::from_iter(std::iter::from_fn(|| self.blocks.try_recv().ok()));
         if !blocks.is_empty() {
-            // If the node has ended, they are never committed, like those that it had already.
+            // If the node has stopped, these blocks are never committed, just like the blocks that
+            // it had already received.
             node.send(Command::Blocks(blocks));
         }
     }
 }
 
-/// See the module.
+/// The `Wal` implementation of a shard in a cluster, which forwards all operations to the cluster
+/// node.
 pub struct BucketWal {
     node: Handle,
     outbox: Option<mpsc::UnboundedSender<Block>>,
@@ -78,7 +84,8 @@ pub struct BucketWal {
     epoch: u64,
     next_seq: u64,
     committed: u64,
-    /// As of the last checkpoint, after which the engine asks for them.
+    /// The shard's segments as of the last checkpoint. The engine queries them after each
+    /// checkpoint.
     segments: Vec<Segment>,
     format: Format,
     closed: bool,
@@ -107,12 +114,13 @@ impl BucketWal {
         }
     }
 
-    /// What the shard may write when it is loaded.
+    /// Returns the storage format that the shard was allowed to write when it was loaded.
     pub fn format(&self) -> Format {
         self.format
     }
 
-    /// Sets what is called after each outcome. To be called by each core that gets the log.
+    /// Sets the callback that is invoked after each completed operation. Each core that receives
+    /// the log must call this.
     pub fn set_waker(&mut self, wake: Wake) {
         self.tell(Call::SetWaker(wake));
     }
@@ -129,7 +137,7 @@ impl BucketWal {
     }
 
     fn tell(&self, call: Call) {
-        // The node has ended, and the process is about to.
+        // An error means that the node has stopped and the process is about to exit.
         let _ = self.call(call);
     }
 }
@@ -155,7 +163,8 @@ impl Wal for BucketWal {
         self.committed
     }
 
-    /// Blocks wait in the engine's memory, which has its own bound.
+    /// Reports unlimited capacity, because blocks wait in the engine's memory, which has its own
+    /// limit.
     fn room(&self) -> usize {
         usize::MAX
     }
@@ -226,7 +235,7 @@ impl Wal for BucketWal {
         }
     }
 
-    /// Lets the node hand the shard over. It does not wait.
+    /// Closes the log so that the node can hand the shard over. Does not wait for the handover.
     fn close(&mut self) -> Result<(), WalError> {
         self.tell(Call::Close);
         self.closed = true;

@@ -1,26 +1,30 @@
-//! Bounds the table of the journals while an open snapshot keeps its deleted rows.
+//! Limits the bloat of the journal table when a long-running snapshot prevents the removal of
+//! deleted rows.
 //!
-//! Brokers do not know the room on the server's disk. So the limit follows what the live rows have needed.
+//! Brokers do not know the free space on the server's disk, so the limit is derived from the size
+//! of the live rows.
 
 use crate::connection::{Connection, only};
 use crate::health::Health;
 use crate::session::Failure;
 use crate::table::{self, CHORE_SILENCE};
 
-/// The table may exceed twice its live rows by so much.
+/// Bytes by which the table may exceed twice the size of its live rows.
 const SPARE_BYTES: u64 = 32 << 20;
-/// Probes and the rows of idle brokers leave up to so many dead rows between a vacuum and the next look.
+/// Number of dead rows that test writes and idle brokers can normally leave between a vacuum and
+/// the next check.
 const FEW_ROWS: u64 = 32;
 
-/// A row may leave as much of a page free as it takes, and has a header and an index entry.
+/// Estimates the table size of the live rows. A row may waste as much page space as it uses, and
+/// has a header and an index entry.
 const LIVE_BYTES: &str =
     "select coalesce(sum(length(data) + least(length(data), 4096) + 200), 0) from vela_journal";
 
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Bloat {
-    /// A size that does not count as bloat.
+    /// The table size in bytes that does not count as bloat.
     accepted_bytes: Option<u64>,
-    /// While the table is too large: the most dead rows that it has had.
+    /// While the table is bloated, the highest number of dead rows seen so far. Otherwise `None`.
     dead_rows: Option<u64>,
 }
 
@@ -31,7 +35,8 @@ impl Bloat {
         })
     }
 
-    /// The state after a look at a table of so many bytes. One that does not grow takes no request.
+    /// Returns the updated bloat state for a table of `table_bytes` bytes. Makes no request if the
+    /// table has not grown.
     pub(crate) async fn after(
         mut self,
         connection: &mut Connection,
@@ -49,7 +54,8 @@ impl Bloat {
         }
         table::vacuum(connection, self.dead_rows.is_some()).await?;
         let (health, most) = (Health::read(connection).await?, self.dead_rows.unwrap_or(0));
-        // The size cannot tell: an index never shrinks, and one live row keeps all pages before it.
+        // Judge by dead rows, not by size: an index never shrinks, and one live row keeps all
+        // earlier pages allocated.
         self.dead_rows =
             (health.dead_rows > most / 2 + FEW_ROWS).then_some(most.max(health.dead_rows));
         self.accepted_bytes = Some(health.table_bytes);

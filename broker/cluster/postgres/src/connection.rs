@@ -1,5 +1,6 @@
-//! Transactions on one connection to the primary. Each takes one round trip and leaves no state in the session, so a
-//! pooler may give the next one to another backend.
+//! Runs transactions on one connection to the primary. Each transaction takes one round trip and
+//! leaves no session state, so a connection pooler may route the next transaction to another
+//! backend.
 
 use std::time::Duration;
 
@@ -11,27 +12,32 @@ use tokio_postgres::{Client, Error, Row};
 
 use crate::session::{Failure, Session};
 
-/// A request is given up after this silence.
+/// A request times out after this long without any data from the server.
 pub(crate) const SILENCE: Duration = Duration::from_secs(10);
-/// After a request or a row of so many bytes, the connection's buffers are too large to keep many.
+/// After a request or row of this many bytes, the connection's buffers are too large to keep many
+/// such connections in the pool.
 pub(crate) const LARGE_BYTES: usize = 1 << 20;
-/// Attempts at a transaction that does not get its locks.
+/// Maximum number of attempts for a transaction that fails with a lock timeout.
 const LOCK_ATTEMPTS: usize = 3;
 
-/// Overrides the defaults of the role and the server. The statistics of a queue are always wrong, so plans get no choice.
+/// Begins a transaction and overrides the defaults of the role and the server. Planner statistics
+/// of a queue-like table are always wrong, so index scans are forced.
 const BEGIN: &str = "begin isolation level read committed; set local synchronous_commit = on; \
     set local client_min_messages = warning; set local lock_timeout = '1s'; set local statement_timeout = 0; \
     set local idle_in_transaction_session_timeout = '10s'; set local enable_seqscan = off; \
     set local enable_bitmapscan = off; set local jit = off";
 
-/// A table later in the search path counts only if the role may write to it. `pg_restore` adds primary keys after the rows.
+/// Checks that the server is writable and the tables are complete. A table later in the search path
+/// counts only if the role may write to it. Primary keys are checked because `pg_restore` adds them
+/// after the rows.
 const STATE: &str = "select current_setting('transaction_read_only') = 'off', bool_and(relpersistence = 'p'), \
     current_setting('default_transaction_isolation') = 'serializable', \
     count(*) filter (where exists (select from pg_index where indrelid = pg_class.oid and indisprimary)) = cardinality($1) \
     from unnest($1) name join pg_class on oid = to_regclass(name) \
     where relnamespace = quote_ident(current_schema())::regnamespace or has_table_privilege(oid, 'insert')";
 
-/// Ends the transactions of this role that have written to the tables, and wait for a client that has vanished.
+/// Terminates this role's sessions that have written to the tables and are waiting for a client
+/// that has disappeared.
 const EVICT: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
     where datname = current_database() and pg_has_role(usesysid, 'usage') and wait_event = 'ClientRead' \
     and xact_start < clock_timestamp() - interval '1 s' \
@@ -39,29 +45,32 @@ const EVICT: &str = "select pg_terminate_backend(pid) from pg_stat_activity \
 
 pub(crate) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// Tables that are made together.
+/// A set of tables that are created together.
 pub(crate) struct Schema {
     pub(crate) tables: &'static [&'static str],
     pub(crate) create: &'static str,
-    /// A write that leaves nothing and waits for no lock. The server's log is replicated in order, so once its commit is
-    /// confirmed, so is every row that the transaction has seen. A row can be visible before that, after a cancel or a restart.
+    /// A write that leaves no data behind and waits for no lock. The server's WAL is replicated in
+    /// order, so once this write's commit is confirmed, every row that the transaction has seen is
+    /// replicated too. Without it, a row can be visible but unreplicated after a cancel or a
+    /// restart.
     pub(crate) probe: &'static str,
 }
 
-/// What a server must be able to do.
+/// The capability that a connection requires of the server.
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(crate) enum Access {
-    /// The same as `Commit`, and missing tables are created.
+    /// The server must commit writes, as for `Commit`, and missing tables are created.
     Create,
     Commit,
-    /// Its answers may be out of date.
+    /// The server only has to serve reads, which may be stale.
     Read,
 }
 
 pub(crate) struct Connection {
     pub(crate) session: Session,
     pub(crate) has_large_buffers: bool,
-    /// Statements outside [`Self::transact`] can fail each other.
+    /// Whether the session's default isolation is serializable, so that statements outside
+    /// [`Self::transact`] can conflict with each other.
     pub(crate) is_serializable: bool,
     client: Client,
     schema: &'static Schema,
@@ -69,7 +78,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Checks the server and its tables.
+    /// Wraps a new session, after checking the server and its tables.
     pub(crate) async fn open(
         (client, session): (Client, Session),
         schema: &'static Schema,
@@ -113,7 +122,8 @@ impl Connection {
     }
 
     async fn create(&mut self) -> Result<(), Failure> {
-        // Whoever loses a race to make them gets one of these, even with `if not exists`.
+        // A client that loses a race to create the tables gets one of these errors, even with
+        // `if not exists`.
         let lost = [
             SqlState::DUPLICATE_TABLE,
             SqlState::DUPLICATE_OBJECT,
@@ -133,14 +143,15 @@ impl Connection {
         }
     }
 
-    /// Commands with the session's own settings.
+    /// Executes SQL commands with the session's default settings.
     pub(crate) async fn execute(&mut self, limit: Duration, text: &str) -> Result<(), Failure> {
         self.session
             .run(limit, self.client.batch_execute(text))
             .await
     }
 
-    /// One statement with the session's own settings. A fail-over may undo what it has read.
+    /// Runs one query with the session's default settings. The result may include changes that a
+    /// failover later loses.
     pub(crate) async fn ask(
         &mut self,
         limit: Duration,
@@ -152,12 +163,13 @@ impl Connection {
             .await
     }
 
-    /// Proves that the server is the primary.
+    /// Verifies that the server is the primary, by committing a write.
     pub(crate) async fn confirm(&mut self) -> Result<(), Failure> {
         self.transact(SILENCE, "select", &[], Ok).await.map(drop)
     }
 
-    /// One statement whose effect and answer survive a fail-over. `take` gets each row as it comes.
+    /// Runs one statement in a transaction whose effect and result survive a failover. `take`
+    /// converts each row as it arrives.
     pub(crate) async fn transact<T>(
         &mut self,
         limit: Duration,
@@ -208,7 +220,8 @@ impl Connection {
             }
             Ok(taken)
         };
-        // Each request is queued by its first poll, so they leave together and in order. After an error `commit` rolls back.
+        // Each request is queued on its first poll, so all three are pipelined in order. After an
+        // error, `commit` rolls back.
         let all = join3(
             client.batch_execute(&self.begin),
             statement,
@@ -222,7 +235,7 @@ impl Connection {
     }
 }
 
-/// The row of a statement that always has one.
+/// Returns the single row of a statement that always yields one row.
 pub(crate) fn only<T>(mut rows: Vec<T>) -> Result<T, Failure> {
     rows.pop()
         .ok_or_else(|| Failure::new("an answer has no row"))

@@ -1,4 +1,4 @@
-//! [`Bucket`] over the table: an object is a row.
+//! Implements [`Bucket`] on the journal table in PostgreSQL, storing each object as a row.
 
 use std::cell::Cell;
 use std::ops::Range;
@@ -19,32 +19,38 @@ use crate::pool::{Pool, Target};
 use crate::session::Failure;
 use crate::table::{self, CHORE_SILENCE, Data, NewRow, SCHEMA};
 
-/// Connections for inserts: a journal's window, and fences beside it. Further inserts wait.
+/// Maximum number of connections for inserts: enough for a journal's in-flight window plus fences.
+/// Further inserts wait.
 const WRITERS_MAX: usize = 10;
-/// Connections for reads. Further reads wait.
+/// Maximum number of connections for reads. Further reads wait.
 const READERS_MAX: usize = 4;
-/// Rows that one query returns; the next query goes on from there.
+/// Maximum number of rows per query. The next query continues after the last row.
 const PAGE_ROWS: i64 = 4096;
-/// The time between two calls of [`Database::tend`].
+/// Interval between calls of [`Database::tend`], in milliseconds.
 const TEND_MS: u64 = 5000;
-/// A take-over may need a new connection, so one is made this often.
+/// Interval in milliseconds at which a new login is tested, because a takeover may need a new
+/// connection.
 const LOGIN_MS: u64 = 10_000;
 
-/// One cluster's rows in a database. It connects on demand, and needs a runtime with sockets and timers.
+/// One cluster's journal rows in a PostgreSQL database. Connects on demand, and needs a Tokio
+/// runtime with I/O and timers.
 ///
-/// Inserts, reads, deletions and [`Self::tend`] have their own connections, so an insert waits for none of the others.
+/// Inserts, reads, deletions and [`Self::tend`] use separate connections, so an insert never waits
+/// for the other operations.
 pub struct Database {
     target: Target,
     writers: Pool,
     readers: Pool,
     chores: Pool,
     watcher: Pool,
-    /// See [`Self::for_inspection`].
+    /// The read-only connections that are used while no server can commit. See
+    /// [`Self::for_inspection`].
     fallback: Option<(Target, Pool)>,
-    /// See [`Self::at_former_address`].
+    /// Whether only a journal's record still names this address. See [`Self::at_former_address`].
     is_former: bool,
     needs_vacuum: Cell<bool>,
-    /// Commits have been seen to wait for a standby, so receipts are expected to.
+    /// Whether the server has ever been seen using synchronous replication. If so, it is required
+    /// for all later commits.
     needs_standby: Cell<bool>,
     bloat: Cell<Bloat>,
     login_due_ms: Cell<u64>,
@@ -59,7 +65,7 @@ fn column<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, Error> {
     row.try_get(index).map_err(|error| failed(error.into()))
 }
 
-/// The names in a folder lie between these two.
+/// Returns the lower and upper bound of the object names in `folder`.
 fn bounds(folder: &str) -> (String, String) {
     match folder {
         "" => (String::new(), "\x7f".to_owned()),
@@ -68,7 +74,7 @@ fn bounds(folder: &str) -> (String, String) {
 }
 
 impl Database {
-    /// Makes no request.
+    /// Creates the client without connecting.
     pub fn new(location: Location) -> Self {
         Self {
             target: Target::new(location.into(), &SCHEMA, Access::Create),
@@ -86,15 +92,17 @@ impl Database {
         }
     }
 
-    /// For an address that only a journal's record still names. A server without the table has merely taken that address, so the
-    /// table is not created, and the database counts as unreachable.
+    /// Marks the address as one that only a journal's record still names. A server without the
+    /// table has merely taken over that address, so the table is not created and the database
+    /// counts as unreachable.
     #[must_use]
     pub fn at_former_address(mut self) -> Self {
         self.is_former = true;
         self.without_creation()
     }
 
-    /// While no server commits, reads go to any that answers. Nothing may be changed on their word.
+    /// Allows reads from any responding server while no server can commit. Such reads may be stale,
+    /// so no change may be based on them.
     #[must_use]
     pub fn for_inspection(mut self) -> Self {
         let target = Target::new(Arc::clone(&self.target.location), &SCHEMA, Access::Read);
@@ -116,8 +124,9 @@ impl Database {
         Ok(health)
     }
 
-    /// Vacuums if rows were deleted, closes spare connections, and returns the state of the database. If it cannot log
-    /// in, all connections are closed, so the journal leaves a database from which nobody could take it over.
+    /// Runs periodic maintenance: vacuums if rows were deleted, closes spare connections, and
+    /// returns the database's status. If a new login fails, closes all connections, so that the
+    /// journal leaves a database that a takeover could not read.
     pub async fn tend(&self) -> DatabaseStatus {
         self.writers.shrink();
         self.readers.shrink();
@@ -154,7 +163,8 @@ impl Database {
         }
     }
 
-    /// Calls [`Self::tend`] until it is dropped, and reports each state.
+    /// Calls [`Self::tend`] periodically until the future is dropped, and passes each status to
+    /// `report`.
     pub async fn keep_tending(&self, mut report: impl FnMut(DatabaseStatus)) {
         let mut before = DatabaseStatus::default();
         loop {
@@ -183,7 +193,8 @@ impl Database {
         }
     }
 
-    /// Whatever fails one connection may have replaced the primary.
+    /// Runs a request on `pool`. After any failure all connections are reopened, because the
+    /// primary may have changed.
     async fn run<T>(
         &self,
         pool: &Pool,
@@ -199,7 +210,7 @@ impl Database {
         })
     }
 
-    /// `$1` is the cluster.
+    /// Prepends the cluster id to `parameters`, as `$1`.
     fn with_cluster<'a>(&'a self, parameters: &[Parameter<'a>]) -> Vec<Parameter<'a>> {
         let cluster: Parameter<'_> = (&self.target.location.cluster, Type::INT8);
         [&[cluster], parameters].concat()
@@ -308,7 +319,7 @@ impl Bucket for Database {
         last: &str,
         bytes_max: u64,
     ) -> Result<Vec<(String, Bytes)>, Error> {
-        // The server knows the length of a value without reading it.
+        // PostgreSQL computes `length` without reading the value itself.
         let text = "select name, data from (\
                 select name, data, sum(length(data)) over (order by name rows unbounded preceding) - length(data) as ahead \
                 from vela_journal where cluster = $1 and name between $2 and $3 order by name limit $4\

@@ -1,9 +1,11 @@
-//! What a server says about the conditions for a receipt.
+//! Queries the server settings and statistics that determine whether a commit is durable enough for
+//! a send receipt.
 
 use crate::connection::{Connection, SILENCE, only};
 use crate::session::Failure;
 
-/// A role without `pg_read_all_stats` sees that there are standbys, but not their state.
+/// The health query. A role without `pg_read_all_stats` can see that standbys exist, but not their
+/// sync state.
 const HEALTH: &str = "select coalesce(pg_total_relation_size(to_regclass('vela_journal')), 0), \
     coalesce(pg_stat_get_dead_tuples(to_regclass('vela_journal')), 0), \
     current_setting('synchronous_standby_names'), \
@@ -12,9 +14,9 @@ const HEALTH: &str = "select coalesce(pg_total_relation_size(to_regclass('vela_j
 
 #[derive(Default)]
 pub(crate) struct Health {
-    /// With its indexes.
+    /// The size of the journal table in bytes, including its indexes.
     pub(crate) table_bytes: u64,
-    /// Deleted rows that no vacuum has removed.
+    /// The number of deleted rows that no vacuum has removed yet.
     pub(crate) dead_rows: u64,
     standby_names: String,
     has_standby: bool,
@@ -35,7 +37,8 @@ impl Health {
         })
     }
 
-    /// Whether commits wait for a standby, connected or not.
+    /// Returns whether commits are configured to wait for a synchronous standby, whether or not a
+    /// standby is connected.
     pub(crate) fn waits_for_standby(&self) -> bool {
         !self.standby_names.is_empty()
     }
@@ -44,12 +47,12 @@ impl Health {
         self.waits_for_standby() && self.has_standby
     }
 
-    /// Whether a commit outlasts the server's machine.
+    /// Returns whether a commit survives the loss of the server's machine.
     pub(crate) fn is_durable(&self) -> bool {
         self.has_fsync && self.waits_for_standby()
     }
 
-    /// Why a commit is not good for a receipt.
+    /// Returns the reason why a commit is not durable enough for a send receipt, if any.
     pub(crate) fn obstacle(&self, needs_standby: bool) -> Option<&'static str> {
         if !self.has_fsync {
             Some("the database runs with fsync=off")
@@ -62,7 +65,7 @@ impl Health {
         }
     }
 
-    /// What can let a commit pass without a real standby.
+    /// Returns warnings about configurations that can confirm a commit without a real standby.
     pub(crate) fn warnings(&self) -> Vec<&'static str> {
         let is_old = matches!(
             (self.version / 10_000, self.version % 10_000),

@@ -1,7 +1,8 @@
-//! PostgreSQL as the store of a cluster's journals and metadata.
+//! PostgreSQL as the store for a cluster's journals and metadata.
 //!
-//! Every answer rests on a commit that the primary's synchronous standby has confirmed. That includes reads and conflicts,
-//! so a standby, or a primary that has been replaced, gives none.
+//! Every response, including reads and conflicts, is backed by a commit that the primary's
+//! synchronous standby has confirmed. A standby or a replaced primary therefore cannot produce a
+//! response.
 //!
 //! This crate is internal: any release may change its API.
 

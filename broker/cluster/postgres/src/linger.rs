@@ -1,4 +1,5 @@
-//! A socket that waits for its peer to close it. PgBouncer drops a cancel request whose sender hangs up first.
+//! A socket wrapper whose shutdown waits for the peer to close first. PgBouncer drops a cancel
+//! request if the sender disconnects first.
 
 use std::io;
 use std::pin::Pin;
@@ -9,7 +10,8 @@ use futures_util::future::MapOk;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_postgres::tls::{ChannelBinding, TlsConnect, TlsStream};
 
-/// Wraps a socket, a TLS stream, or the connector that makes one.
+/// Makes shutdown wait for the peer to close the connection. Wraps a socket, a TLS stream, or a TLS
+/// connector.
 pub(crate) struct Linger<T>(pub(crate) T);
 
 impl<T: AsyncRead + Unpin> AsyncRead for Linger<T> {
@@ -35,7 +37,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Linger<T> {
         Pin::new(&mut self.0).poll_flush(cx)
     }
 
-    /// The server answers a cancel request only by closing the connection.
+    /// Waits for the server to close the connection, which is its only response to a cancel
+    /// request.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_read(cx, &mut ReadBuf::new(&mut [0]))
     }

@@ -1,4 +1,4 @@
-//! Where a database is and how to log in, from a URL and the `PG` variables.
+//! Parses a database's address and credentials from a URL and libpq's `PG*` environment variables.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -7,12 +7,13 @@ use std::time::Duration;
 use crate::url::{self, CLUSTER, ESCAPE_HINT, Parameters, VARIABLES, encode};
 
 const PORT: u16 = 5432;
-/// Where Debian's and Red Hat's servers have their socket.
+/// The directory of the server's Unix socket on Debian and Red Hat.
 pub(crate) const SOCKET_FOLDER: &str = "/var/run/postgresql";
-/// The default `connect_timeout`, seconds.
+/// The default `connect_timeout`, in seconds.
 const CONNECT_SECONDS: u64 = 5;
 
-/// The allowed values of some parameters. Those without any would protect less than the user thinks if they were ignored.
+/// The allowed values of some connection parameters. A parameter with no allowed value is rejected,
+/// because ignoring it would give less security than the user expects.
 const CHOICES: &[(&str, &[&str])] = &[
     (
         "sslmode",
@@ -38,12 +39,12 @@ const CHOICES: &[(&str, &[&str])] = &[
     ("sslcrldir", &[]),
 ];
 
-/// One of the hosts of a URL.
+/// One of the hosts in a connection URL.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Server {
-    /// The name for TLS and the password file, or the folder of a socket.
+    /// The host name for TLS and the password file, or the directory of a Unix socket.
     pub(crate) host: String,
-    /// What is resolved: `hostaddr`, or else the host.
+    /// The name or address to resolve: `hostaddr` if given, or else the host.
     pub(crate) address: String,
     pub(crate) port: u16,
 }
@@ -57,8 +58,9 @@ impl fmt::Display for Server {
     }
 }
 
-/// A database, and one cluster's rows in it. It is displayed as a URL without the password, which leads to the same rows
-/// on a machine without the variables.
+/// The connection parameters of a database, and the id that selects one cluster's rows in it.
+/// `Display` prints a URL without the password, which identifies the same rows even without the
+/// environment variables.
 #[derive(Clone)]
 pub struct Location {
     pub(crate) servers: Vec<Server>,
@@ -66,17 +68,19 @@ pub struct Location {
     pub(crate) dbname: String,
     pub(crate) cluster: i64,
     pub(crate) connect_timeout: Duration,
-    /// The URL comes from a journal, so whoever can write the bucket may have chosen its hosts.
+    /// Whether the URL was read from a journal. Its hosts are then untrusted, because anyone with
+    /// write access to the bucket could have chosen them.
     pub(crate) is_recorded: bool,
     parameters: Parameters,
     home: Option<PathBuf>,
 }
 
 impl Location {
-    /// Reads a URL, and takes what it lacks from the `variables`, as libpq does.
+    /// Parses a URL, and fills in missing parameters from the environment `variables`, as libpq
+    /// does.
     ///
     /// # Errors
-    /// A clause for the operator, which has no part of the URL.
+    /// Returns a message for the operator that quotes no part of the URL.
     pub fn parse(url: &str, variables: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let variable = |name: &str| variables(name).filter(|it| !it.is_empty());
         let found = VARIABLES
@@ -85,7 +89,8 @@ impl Location {
         let mut parameters: Parameters = found.collect();
         parameters.extend(url::parse(url)?);
         check(&mut parameters)?;
-        // Not from the system's list of users, which a static program cannot ask safely.
+        // Use `USER` instead of the system's user database, which a statically linked program
+        // cannot query safely.
         let user = parameters.remove("user").or_else(|| variable("USER"));
         let user = user.ok_or("it names no user, and PGUSER is not set")?;
         let number = |name: &str| match parameters.get(name) {
@@ -108,14 +113,15 @@ impl Location {
         })
     }
 
-    /// Reads a URL that a journal has recorded. Its hosts get a password only from lines of the password file that name them.
+    /// Parses an untrusted URL that is recorded in a journal. Its hosts get a password only from
+    /// password file lines that name them explicitly.
     ///
     /// # Errors
-    /// As [`Self::parse`].
+    /// Fails like [`Self::parse`].
     pub fn recorded(url: &str, variables: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let variable = |name: &str| match name {
             "PGPASSWORD" | "PGOPTIONS" | "PGHOSTADDR" => None,
-            // That would contradict the recorded `sslmode`.
+            // `PGSSLROOTCERT=system` would contradict the recorded `sslmode`.
             "PGSSLROOTCERT" => variables(name).filter(|it| it != "system"),
             _ => variables(name),
         };
@@ -125,25 +131,26 @@ impl Location {
         })
     }
 
-    /// The rows of another cluster in the same database.
+    /// Returns the location of another cluster's rows in the same database.
     #[must_use]
     pub fn of_cluster(self, cluster: i64) -> Self {
         Self { cluster, ..self }
     }
 
-    /// A location that was recorded, as a process reaches it whose setting is `own`. If both name the same database, all of
-    /// `own` counts, since hosts and files may have changed.
+    /// Adapts a recorded location for a process that is configured with `own`. If both name the
+    /// same database, all connection parameters of `own` are used, because hosts and files may have
+    /// changed.
     #[must_use]
     pub fn with_access_of(self, own: &Self) -> Self {
         let shares_server = self.servers.iter().any(|it| own.servers.contains(it));
-        // The options may choose the schema.
+        // Compare `options` too, because they may select a different schema.
         if shares_server && self.dbname == own.dbname && self.get("options") == own.get("options") {
             return self.moved_to(own);
         }
         self
     }
 
-    /// The same cluster's rows in another database.
+    /// Returns the location of this cluster's rows in the database `other`.
     #[must_use]
     pub fn moved_to(&self, other: &Self) -> Self {
         other.clone().of_cluster(self.cluster)
@@ -153,7 +160,8 @@ impl Location {
         self.parameters.get(name).map(String::as_str)
     }
 
-    /// The file that a parameter names, or else the `usual` one in the home directory if that exists.
+    /// Returns the path that parameter `name` gives, or else the default file `usual` in the home
+    /// directory if it exists.
     pub(crate) fn file(&self, name: &str, usual: &str) -> Option<PathBuf> {
         let at_home = || Some(self.home.as_ref()?.join(usual)).filter(|it| it.exists());
         self.get(name).map(PathBuf::from).or_else(at_home)

@@ -8,7 +8,8 @@ use crate::location::{Location, SOCKET_FOLDER, Server};
 
 const UNNAMED: &str = "it gets no password unless a setting names this database, or a line of the password file this host";
 
-/// An error says why there is none. That matters only to a server that asks for a password.
+/// Returns the password for `server`, if any. An error explains why no password is available, and
+/// matters only if the server asks for a password.
 pub(crate) fn find(location: &Location, server: &Server) -> Result<Option<String>, String> {
     if let Some(given) = location.get("password") {
         return Ok(Some(given.to_owned()));
@@ -26,7 +27,8 @@ pub(crate) fn find(location: &Location, server: &Server) -> Result<Option<String
 }
 
 fn of_file(text: &str, location: &Location, server: &Server) -> Option<String> {
-    // A recorded `hostaddr` could lead a trusted name anywhere.
+    // For a URL from a journal, match on the address, because its untrusted `hostaddr` could
+    // redirect a trusted host name to any server.
     let host = match location.is_recorded {
         true => &server.address,
         false => &server.host,
@@ -48,7 +50,8 @@ fn of_file(text: &str, location: &Location, server: &Server) -> Option<String> {
 
 fn read(path: &Path) -> io::Result<String> {
     let metadata = fs::metadata(path)?;
-    // A mounted Secret belongs to root, and its pod reads it as the group. libpq has this rule for keys.
+    // Allow group read access for root-owned files, as libpq does for key files. A mounted
+    // Kubernetes Secret belongs to root, and its pod reads it through the group.
     let forbidden = if metadata.uid() == 0 { 0o037 } else { 0o077 };
     match metadata.is_file() && metadata.mode() & forbidden == 0 {
         true => fs::read_to_string(path),
@@ -58,7 +61,8 @@ fn read(path: &Path) -> io::Result<String> {
     }
 }
 
-/// The password of a line `host:port:database:user:password`, if its fields match.
+/// Returns the password of a password file line `host:port:database:user:password` if its fields
+/// match `key`.
 fn of_line(mut line: &str, key: [&str; 4]) -> Option<String> {
     for wanted in key {
         let (value, rest) = field(line);
@@ -67,7 +71,7 @@ fn of_line(mut line: &str, key: [&str; 4]) -> Option<String> {
     Some(field(line).0)
 }
 
-/// The first field without its escapes, and what follows its colon.
+/// Returns the first field of `text` unescaped, and the rest of the text after the colon.
 fn field(text: &str) -> (String, Option<&str>) {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {

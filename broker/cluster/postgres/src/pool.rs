@@ -1,4 +1,4 @@
-//! The connections for one kind of request.
+//! A pool of PostgreSQL connections for one kind of request.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -14,20 +14,21 @@ use crate::connection::{Access, Connection, Schema};
 use crate::session::{Address, Failure};
 use crate::{Location, primary};
 
-/// An idle connection is closed after this time, unless it is the last one.
+/// An idle connection is closed after this time, unless it is the pool's last connection.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// A request waits so much longer for a connection than connecting may take.
+/// How long a request may wait for a connection, in addition to the connect timeout.
 const QUEUE_MAX: Duration = Duration::from_secs(5);
 
-/// What the pools for one set of tables share.
+/// The connection target and state that all pools for one set of tables share.
 pub(crate) struct Target {
     pub(crate) location: Arc<Location>,
     schema: &'static Schema,
-    /// Tables are created only before the first success. If they vanish later, the database is being restored.
+    /// The required access. Tables are created only before the first successful request. If they
+    /// disappear later, the database is being restored.
     access: Cell<Access>,
-    /// Where the last request has succeeded.
+    /// The address of the server on which the last request succeeded.
     primary: RefCell<Option<Address>>,
-    /// A connection is not used again once this has changed.
+    /// Incremented on each reconnect. Connections from an earlier epoch are not reused.
     epoch: Cell<u64>,
 }
 
@@ -42,7 +43,8 @@ impl Target {
         }
     }
 
-    /// Closes the idle connections of these pools, and the busy ones when their requests end.
+    /// Closes the idle connections of `pools` now, and the busy connections when their requests
+    /// complete.
     pub(crate) fn reconnect<const N: usize>(&self, pools: [&Pool; N]) {
         self.primary.take();
         self.epoch.update(|it| it + 1);
@@ -52,15 +54,16 @@ impl Target {
 
 pub(crate) struct Pool {
     places: Semaphore,
-    /// The one that was used last is at the end.
+    /// The idle connections, with the most recently used last.
     idle: RefCell<Vec<Connection>>,
     busy: Cell<usize>,
     released: Notify,
-    /// Connecting outlives its request, so that callers with little patience get through at a later attempt.
+    /// The connection attempt in progress. It outlives the request that started it, so that callers
+    /// with short timeouts succeed on a retry.
     connecting: Mutex<Option<JoinHandle<Result<Connection, Failure>>>>,
 }
 
-/// Counts a connection as busy.
+/// A guard that counts a connection as busy until dropped.
 struct Busy<'a>(&'a Pool);
 
 impl Drop for Busy<'_> {
@@ -71,7 +74,7 @@ impl Drop for Busy<'_> {
 }
 
 impl Pool {
-    /// For so many requests at once; further ones wait.
+    /// Creates a pool for at most `most` concurrent requests. Further requests wait.
     pub(crate) fn new(most: usize) -> Self {
         Self {
             places: Semaphore::new(most),
@@ -82,7 +85,8 @@ impl Pool {
         }
     }
 
-    /// Makes a request. Its connection is closed if it fails or is dropped.
+    /// Runs a request on a pooled connection. The connection is closed if the request fails or is
+    /// dropped.
     pub(crate) async fn run<T>(
         &self,
         target: &Target,
@@ -132,7 +136,8 @@ impl Pool {
         }
     }
 
-    /// A new connection or a released one, whichever comes first. A server that takes no logins may still serve those.
+    /// Returns a new connection or a released connection, whichever is available first. A server
+    /// that accepts no logins may still serve existing connections.
     async fn next(&self, target: &Target) -> Result<Connection, Failure> {
         let released = async {
             while self.busy.get() > 0 && self.idle.borrow().is_empty() {
@@ -151,7 +156,8 @@ impl Pool {
 
     async fn connect(&self, target: &Target) -> Result<Connection, Failure> {
         let mut connecting = self.connecting.lock().await;
-        // An earlier request has left this outcome. A failure is reported, or an impatient caller would never see one.
+        // Collect the result of a connection attempt that an earlier request left behind. Return
+        // its error, because otherwise a caller with a short timeout would never see the cause.
         if let Some(ended) = connecting.take_if(|it| it.is_finished()) {
             let connection = ended.await.map_err(Failure::new)??;
             self.idle.borrow_mut().push(connection);
@@ -176,7 +182,8 @@ impl Pool {
         outcome.map_err(Failure::new)?
     }
 
-    /// Also closes a new one that no request has fetched.
+    /// Closes all idle connections, including a newly opened connection that no request has taken
+    /// yet.
     pub(crate) fn close_idle(&self) {
         self.idle.borrow_mut().clear();
         if let Ok(mut connecting) = self.connecting.try_lock() {
@@ -184,7 +191,7 @@ impl Pool {
         }
     }
 
-    /// Closes the connections that only a burst has needed.
+    /// Closes the connections that have been idle for `IDLE_MAX`, except the most recently used.
     pub(crate) fn shrink(&self) {
         let mut idle = self.idle.borrow_mut();
         let last = idle.pop();

@@ -1,6 +1,7 @@
-//! Finds the primary: the first of all addresses of all hosts that gets a commit confirmed.
+//! Finds the PostgreSQL primary: the first address of any configured host that confirms a commit.
 //!
-//! They are tried at once, so one that hangs delays nothing. A replaced primary still calls itself one, but has no standby.
+//! All addresses are tried concurrently, so a hanging server causes no delay. A replaced primary
+//! still claims to be the primary, but cannot confirm a commit without its standby.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -22,9 +23,9 @@ use crate::location::{Location, Server};
 use crate::session::{Address, Failure, Route, Session};
 use crate::{password, tls};
 
-/// The head start of the address that was the primary's at the last request.
+/// The head start given to the address that was the primary for the last request.
 const HEAD_START: Duration = Duration::from_millis(200);
-/// A longer `connect_timeout` counts as this.
+/// Upper bound for `connect_timeout`.
 const CONNECT_MAX: Duration = Duration::from_secs(3600);
 
 type Password = Result<Option<String>, String>;
@@ -38,7 +39,7 @@ struct Search {
     deadline: Instant,
 }
 
-/// A new connection to the primary. An error says what is wrong with each server.
+/// Opens a new connection to the primary. The error describes the failure of each server.
 pub(crate) async fn connect(
     location: Arc<Location>,
     schema: &'static Schema,
@@ -97,7 +98,8 @@ async fn first(
     })
 }
 
-/// Connections are made every few seconds, so the warning is repeated only once in this time.
+/// Minimum interval between warnings about an unencrypted connection, because connections are
+/// opened every few seconds.
 const WARNING_PAUSE: Duration = Duration::from_secs(600);
 
 fn warn_of_plain_text(cause: &Failure) {
@@ -181,7 +183,8 @@ impl Search {
             Ok(connection) => return Ok(connection),
             Err(failure) => failure,
         };
-        // The handshake has failed, or `pg_hba.conf` has no line for this kind of connection.
+        // The other TLS mode may help if the handshake failed or `pg_hba.conf` has no line for this
+        // kind of connection.
         let may_help =
             [None, Some(SqlState::INVALID_AUTHORIZATION_SPECIFICATION)].contains(&first.code);
         let Some(mode) = other_mode.filter(|_| may_help) else {

@@ -1,4 +1,5 @@
-//! One connection. It has one request at a time, whose task also drives the socket, so a warning has a known cause.
+//! A single PostgreSQL connection. It runs one request at a time, and the requesting task also
+//! drives the socket, so each server warning can be attributed to its request.
 
 use std::future::poll_fn;
 use std::io;
@@ -25,27 +26,27 @@ use vela_object_store::Contact;
 
 use crate::linger::Linger;
 
-/// Keeps an idle connection in the tables of firewalls.
+/// The TCP keepalive time, which keeps firewalls from dropping an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 const CANCEL_LIMIT: Duration = Duration::from_secs(5);
-/// Characters of an error that are kept.
+/// Maximum number of characters kept from an error message.
 const ERROR_CHARS: usize = 500;
-/// The SQLSTATE class of a wrong password, an unknown role and a missing line in `pg_hba.conf`.
+/// The SQLSTATE class for a wrong password, an unknown role, or a missing line in `pg_hba.conf`.
 const AUTHORIZATION_CLASS: &str = "28";
 
-/// Why a request has no answer that counts.
+/// The error of a PostgreSQL request that has no trustworthy response.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) text: String,
     pub(crate) contact: Contact,
-    /// The server's code, if it has answered with an error.
+    /// The SQLSTATE code, if the server responded with an error.
     pub(crate) code: Option<SqlState>,
-    /// The server has done the request, but with this warning.
+    /// Whether the server executed the request but issued this warning.
     pub(crate) is_warning: bool,
 }
 
 impl Failure {
-    /// The server is there, so its data may be too.
+    /// Creates an error for a server that responded, and whose data may therefore still exist.
     pub(crate) fn answered(clause: impl std::fmt::Display) -> Self {
         Self {
             contact: Contact::Answered,
@@ -53,7 +54,8 @@ impl Failure {
         }
     }
 
-    /// The text for a caller that does not know which kind of store has failed.
+    /// Returns the error text with a "PostgreSQL" prefix, for callers that do not know which kind
+    /// of store failed.
     pub(crate) fn message(&self) -> String {
         format!("PostgreSQL: {}", self.text)
     }
@@ -72,12 +74,13 @@ impl Failure {
 impl From<tokio_postgres::Error> for Failure {
     fn from(error: tokio_postgres::Error) -> Self {
         let text = match (error.as_db_error(), std::error::Error::source(&error)) {
-            // Without the details, which may quote a row.
+            // Omit the error details, which may quote a row.
             (Some(answer), _) => answer.message().to_owned(),
             (None, Some(cause)) => format!("{error}: {cause}"),
             (None, None) => error.to_string(),
         };
-        // The library has no code for a password that the server has asked for in vain, and PgBouncer has none for a wrong one.
+        // Also match on the text: `tokio-postgres` has no code for a missing password, and
+        // PgBouncer has none for a wrong password.
         let is_refusal = error
             .code()
             .is_some_and(|it| it.code().starts_with(AUTHORIZATION_CLASS))
@@ -106,7 +109,7 @@ pub(crate) enum Address {
     Unix(PathBuf),
 }
 
-/// The way to one server process.
+/// The address and TLS settings for connecting to one server process.
 #[derive(Clone)]
 pub(crate) struct Route {
     pub(crate) address: Address,
@@ -155,8 +158,8 @@ impl Route {
     }
 }
 
-/// Does `work` on a thread that ends when this future is dropped. It may use sockets, but no timer: that would panic if
-/// the runtime ended first.
+/// Runs `work` on a new thread, which exits when this future is dropped. `work` may use sockets but
+/// no timers, because a timer would panic if the runtime shut down first.
 async fn on_own_thread<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -167,7 +170,7 @@ async fn on_own_thread<T: Send + 'static>(
             Poll::Ready(()) => Poll::Ready(None),
             Poll::Pending => work.as_mut().poll(cx).map(Some),
         }));
-        // That fails only if nobody waits any more.
+        // Sending fails only if the caller is no longer waiting.
         drop(output.map(|it| reply.send(it)));
     };
     let thread = std::thread::Builder::new().name("vela-login".into());
@@ -175,23 +178,24 @@ async fn on_own_thread<T: Send + 'static>(
     outcome.await.map_err(Failure::new)
 }
 
-/// The socket's side of a [`Client`].
+/// The connection half of a [`Client`], which drives the socket.
 pub(crate) struct Session {
     pub(crate) route: Route,
     messages: BoxStream<'static, Result<AsyncMessage, tokio_postgres::Error>>,
     progress: Progress,
     token: CancelToken,
-    /// The server may be working on a request.
+    /// Whether the server may still be executing a request.
     is_busy: bool,
 }
 
 impl Session {
-    /// Connects and logs in. The caller limits the time.
+    /// Connects and logs in. The caller must apply a timeout.
     pub(crate) async fn open(mut route: Route, config: &Config) -> Result<(Client, Self), Failure> {
         let progress = Progress::default();
         let socket = route.dial(&progress).await.map_err(Failure::new)?;
         let (config, tls) = (config.clone(), route.tls()?);
-        // SCRAM hashes the password thousands of times, and this thread writes the journal.
+        // Log in on a separate thread, because SCRAM hashes the password thousands of times and
+        // this thread writes the journal.
         let login = on_own_thread(async move { config.connect_raw(socket, tls).await });
         let (client, mut connection) = login.await??;
         let messages = stream::poll_fn(move |cx| connection.poll_message(cx)).boxed();
@@ -202,12 +206,14 @@ impl Session {
             token: client.cancel_token(),
             is_busy: false,
         };
-        // A warning at the login, as about a collation's version, belongs to no request.
+        // Discard warnings from the login, such as a collation version mismatch, because they
+        // belong to no request.
         session.check()?;
         Ok((client, session))
     }
 
-    /// Sends and receives what the socket allows. Returns the last warning.
+    /// Sends and receives as much as the socket allows without blocking. Returns the last server
+    /// warning.
     fn pump(&mut self, cx: &mut Context<'_>) -> Result<Option<Failure>, Failure> {
         let mut warning = None;
         while let Poll::Ready(message) = self.messages.poll_next_unpin(cx) {
@@ -226,7 +232,8 @@ impl Session {
         Ok(warning)
     }
 
-    /// Fails if the server has ended the idle connection. It makes no system call otherwise.
+    /// Fails if the server has closed the idle connection. Makes no system call for a healthy idle
+    /// connection.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         if let Some(warning) = self.pump(&mut Context::from_waker(Waker::noop()))? {
             tracing::debug!("PostgreSQL: {}", warning.text);
@@ -238,9 +245,10 @@ impl Session {
         self.progress.silence()
     }
 
-    /// Carries out a request of this session's client, unless the server is silent for `limit`.
+    /// Runs a request of this session's client. Times out if the server sends nothing for `limit`.
     ///
-    /// A warning fails it: a commit whose wait for the standby was cancelled answers with success and a warning.
+    /// A server warning fails the request, because a commit whose wait for the standby was
+    /// cancelled reports success with a warning.
     pub(crate) async fn run<T>(
         &mut self,
         limit: Duration,
@@ -249,7 +257,8 @@ impl Session {
         let (mut request, mut warning, progress) = (pin!(request), None, self.progress.clone());
         self.is_busy = true;
         let exchange = poll_fn(|cx| {
-            // The first poll queues the request for the socket, and the second takes what the socket has brought.
+            // The first poll of `request` queues it for the socket. The second poll picks up the
+            // response that `pump` has received.
             if let Poll::Ready(outcome) = request.as_mut().poll(cx) {
                 return Poll::Ready(outcome.map_err(Failure::from));
             }
@@ -264,14 +273,16 @@ impl Session {
     }
 }
 
-/// A commit that waits for a standby does not notice that its client is gone. Without a cancel request, repeated attempts
-/// would use up the server's connections.
+/// Cancels the running request, if any. A commit that waits for a standby does not notice that its
+/// client has disconnected, so without a cancel request, retries would exhaust the server's
+/// connections.
 impl Drop for Session {
     fn drop(&mut self) {
         if self.is_busy
             && let Ok(runtime) = Handle::try_current()
         {
-            // A pooler forgets the key of a session that is closed.
+            // Keep the socket open until the cancel request completes, because a pooler forgets the
+            // cancel key of a closed session.
             let socket = std::mem::replace(&mut self.messages, stream::empty().boxed());
             let cancel = self.route.clone().cancel(self.token.clone());
             runtime.spawn(async move {

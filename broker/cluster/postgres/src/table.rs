@@ -1,4 +1,4 @@
-//! The table of the journals, and its inserts.
+//! The PostgreSQL table that stores journal rows, and the statements that insert into it.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,10 +9,11 @@ use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
 use crate::connection::{Connection, LARGE_BYTES, Parameter, SILENCE, Schema};
 use crate::session::Failure;
 
-/// A deletion or a vacuum is given up after this silence.
+/// A deletion or vacuum times out after this long without any data from the server.
 pub(crate) const CHORE_SILENCE: Duration = Duration::from_secs(120);
 
-/// Truncating would lock inserts out. A row that fits a page stays there, and none is compressed.
+/// Creates the journal table. Vacuum truncation is off because it would block inserts. Rows that
+/// fit in a page are stored inline, and no row is compressed.
 const CREATE: &str = r#"create table vela_journal (cluster bigint, name text collate "C", data bytea not null, primary key (cluster, name))
   with (vacuum_truncate = off, toast.vacuum_truncate = off, toast_tuple_target = 8160);
 alter table vela_journal alter data set storage external;"#;
@@ -27,13 +28,15 @@ pub(crate) static SCHEMA: Schema = Schema {
 const INSERT: &str =
     "insert into vela_journal values ($1, $2, $3) on conflict do nothing returning true";
 
-/// Receipts wait for this, so it is a single statement, which sets and checks all that they rest on.
+/// Appends a journal row. Send receipts wait for this insert, so it is a single statement that sets
+/// and checks all durability conditions.
 const APPEND: &str = "insert into vela_journal select $1, $2, $3 \
     where set_config('synchronous_commit', 'on', true) || set_config('client_min_messages', 'warning', true) <> '' \
     and current_setting('fsync') = 'on' and (current_setting('synchronous_standby_names') <> '' or not $4) \
     and (select count(*) from vela_journal where cluster = $1 and name between $5 and $6) = $7 returning true";
 
-/// The pieces of a `bytea`. `tokio-postgres` logs parameters at the debug level, and must not see messages or secrets.
+/// A `bytea` parameter made of several buffers. Its `Debug` output hides the content, because
+/// `tokio-postgres` logs parameters at the debug level.
 pub(crate) struct Data<'a>(pub(crate) &'a [Bytes]);
 
 impl Data<'_> {
@@ -65,7 +68,7 @@ impl ToSql for Data<'_> {
     to_sql_checked!();
 }
 
-/// A row that is to be stored.
+/// A journal row to insert.
 pub(crate) struct NewRow<'a> {
     pub(crate) cluster: i64,
     pub(crate) name: &'a str,
@@ -73,7 +76,7 @@ pub(crate) struct NewRow<'a> {
 }
 
 impl NewRow<'_> {
-    /// Its columns, and a time limit with a second more for each MiB.
+    /// Returns the row's column values and a timeout, which grows by one second per MiB of data.
     fn prepare(&self, connection: &mut Connection) -> ([Parameter<'_>; 3], Duration) {
         connection.has_large_buffers |= self.data.len() > LARGE_BYTES;
         (
@@ -86,7 +89,7 @@ impl NewRow<'_> {
         )
     }
 
-    /// False if the name is taken.
+    /// Inserts the row. Returns false if a row of that name already exists.
     pub(crate) async fn insert(&self, connection: &mut Connection) -> Result<bool, Failure> {
         let (columns, limit) = self.prepare(connection);
         Ok(!connection
@@ -95,7 +98,8 @@ impl NewRow<'_> {
             .is_empty())
     }
 
-    /// False if one of the consecutive rows `earlier` is missing, or the commit would not be durable.
+    /// Inserts the row after the consecutive rows `earlier`. Returns false if any of those rows is
+    /// missing, or if the commit would not be durable.
     pub(crate) async fn append(
         &self,
         connection: &mut Connection,
@@ -119,11 +123,13 @@ impl NewRow<'_> {
     }
 }
 
-/// With `truncates` the table's free end goes back to the file system, while inserts wait.
+/// Vacuums the journal table. With `truncates`, free space at the end of the table is returned to
+/// the file system, which blocks inserts meanwhile.
 pub(crate) async fn vacuum(connection: &mut Connection, truncates: bool) -> Result<(), Failure> {
     let text = format!("vacuum (skip_locked, truncate {truncates}) vela_journal");
     match connection.execute(CHORE_SILENCE, &text).await {
-        // Another vacuum runs, or the table is another role's and is left to autovacuum.
+        // A warning means that another vacuum is running, or that another role owns the table and
+        // autovacuum must handle it.
         Err(failure) if failure.is_warning => {
             tracing::debug!("PostgreSQL: {}", failure.text);
             Ok(())

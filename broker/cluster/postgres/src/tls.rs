@@ -1,4 +1,5 @@
-//! libpq's `sslmode` on rustls. Files are read for each connection, so a renewed certificate needs no restart.
+//! Implements libpq's `sslmode` with rustls. Files are read for each connection, so a renewed
+//! certificate needs no restart.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -20,7 +21,8 @@ use tokio_rustls::rustls::{
 
 use crate::Location;
 
-/// How a connection over TCP is tried first, and how if the server refuses that.
+/// Returns the TLS mode to try first for a TCP connection, and the fallback mode if the server
+/// rejects the first.
 pub(crate) fn modes(location: &Location) -> (SslMode, Option<SslMode>) {
     match location.get("sslmode").unwrap_or("prefer") {
         "disable" => (SslMode::Disable, None),
@@ -74,7 +76,7 @@ fn fault(name: &str, path: &Path, error: impl Display) -> String {
     format!("{name} {} cannot be used: {error}", path.display())
 }
 
-/// The items of a PEM file; there is at least one.
+/// Reads the items of a PEM file. Fails if the file contains no item of type `T`.
 fn read<T: PemObject>(name: &str, path: &Path) -> Result<Vec<T>, String> {
     match T::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
         Ok(all) if all.is_empty() => Err(fault(name, path, "it has no PEM section of that kind")),
@@ -82,7 +84,8 @@ fn read<T: PemObject>(name: &str, path: &Path) -> Result<Vec<T>, String> {
     }
 }
 
-/// The trusted certificates. If there are any, every mode verifies the server's.
+/// Returns the trusted root certificates. If there are any, the server's certificate is verified in
+/// every `sslmode`.
 fn roots(location: &Location) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
     match location.file("sslrootcert", ".postgresql/root.crt") {
         Some(path) if path == Path::new("system") => {
@@ -122,7 +125,7 @@ fn chains(
 
 #[derive(Debug)]
 struct Verifier {
-    /// `None`: any certificate will do.
+    /// The certificate chain verifier, or `None` to accept any certificate.
     chains: Option<Arc<WebPkiServerVerifier>>,
     roots: Vec<CertificateDer<'static>>,
     checks_name: bool,
@@ -144,12 +147,14 @@ impl ServerCertVerifier for Verifier {
             .as_ref()
             .map(|it| it.verify_server_cert(own, others, name, ocsp, now))
         {
-            // rustls looks at the name last.
+            // rustls checks the host name last, so a name error means that the chain is valid.
             None
             | Some(Err(Error::InvalidCertificate(
                 NotValidForName | NotValidForNameContext { .. },
             ))) => {}
-            // `openssl req -x509` makes an authority's certificate, which rustls takes from no server. It has checked the dates.
+            // Accept a self-signed certificate that is itself a trusted root. `openssl req -x509`
+            // creates a CA certificate, which rustls rejects for servers after it has checked the
+            // validity dates.
             Some(Err(Error::InvalidCertificate(Other(_))))
                 if self.roots.iter().any(|it| it == own) => {}
             Some(outcome) => return outcome,

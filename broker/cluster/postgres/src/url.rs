@@ -1,15 +1,19 @@
-//! The syntax of libpq's connection URIs. `tokio-postgres` reads neither their parameters of TLS nor the variables.
+//! Parses libpq's connection URIs. `tokio-postgres` supports neither their TLS parameters nor the
+//! `PG*` environment variables.
 //!
-//! No error repeats a part of the text: a password with an unescaped separator may have ended up in any part.
+//! No error message quotes any part of the URI, because a password with an unescaped separator may
+//! end up in any part.
 
 use std::collections::BTreeMap;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
-/// Values by libpq's names. None is empty. `host`, `hostaddr` and `port` are lists with commas.
+/// Connection parameters keyed by their libpq names. No value is empty. `host`, `hostaddr` and
+/// `port` are comma-separated lists.
 pub(crate) type Parameters = BTreeMap<&'static str, String>;
 
-/// The parameters that have an effect, or are refused by name, each with its variable.
+/// The connection parameters that are supported or explicitly rejected, each with its environment
+/// variable.
 pub(crate) const VARIABLES: &[(&str, &str)] = &[
     ("host", "PGHOST"),
     ("hostaddr", "PGHOSTADDR"),
@@ -37,11 +41,12 @@ pub(crate) const VARIABLES: &[(&str, &str)] = &[
     ("sslcrldir", "PGSSLCRLDIR"),
 ];
 
-/// What Vela decides by itself.
+/// The libpq parameters that are accepted but ignored, because Vela chooses this behavior itself.
 const IGNORED: &str = "target_session_attrs load_balance_hosts client_encoding fallback_application_name sslcompression \
     keepalives keepalives_idle keepalives_interval keepalives_count tcp_user_timeout";
 
-/// Vela's own parameter in the URLs that it records: the value of the table's column of this name.
+/// A Vela-specific parameter in the URLs recorded in journals. It holds the value of the journal
+/// table's `cluster` column.
 pub(crate) const CLUSTER: &str = "cluster";
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
@@ -86,7 +91,7 @@ pub(crate) fn parse(url: &str) -> Result<Parameters, String> {
         ("dbname", decode(dbname)?),
     ]);
     for (number, pair) in (1..).zip(query.split('&').filter(|it| !it.is_empty())) {
-        // libpq takes this spelling of JDBC too.
+        // libpq also accepts this JDBC spelling.
         let pair = if pair == "ssl=true" {
             "sslmode=require"
         } else {

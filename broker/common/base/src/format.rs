@@ -1,51 +1,57 @@
-//! The format of stored data, and what a broker may write in each.
+//! Versions of the storage format, and the features that a broker may write in each version.
 //!
-//! A data directory, its backup and a cluster have one [`Format`]. Whatever an earlier version would not know is a
-//! [`Feature`], and is written only where [`Format::allows`] it.
+//! A data directory, its backup and a cluster each have one [`Format`]. Any stored data that an
+//! earlier release would not understand is a [`Feature`], and is written only if [`Format::allows`]
+//! it.
 
 use std::fmt;
 
-/// The format of stored data. Each version of Vela reads all formats up to its newest.
+/// The version of the storage format. Each Vela release reads all formats up to its newest.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Format(u32);
 
-/// Something stored that versions of earlier formats would refuse, lose or misread.
+/// A kind of stored data that releases with an earlier format would reject, lose or misread.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum Feature {
-    /// Restore points of a cluster. With them only the leader deletes objects.
+    /// Restore points of a cluster. With this feature, only the leader deletes objects.
     RestorePoints,
-    /// A journal in another store than the cluster was made with.
+    /// A journal in a different store than the cluster was created with, such as PostgreSQL.
     Detours,
-    /// Catalogs of idle topics.
+    /// Catalog files, which store the state of idle topics.
     Catalogs,
-    /// Acknowledged and aborted entries as bitmaps.
+    /// Acknowledged and aborted entries stored as bitmaps.
     Bitmaps,
-    /// The index of delivery times, and bookmarks in it.
+    /// The index of delivery times for delayed messages, and the subscriptions' resume positions
+    /// (bookmarks) in it.
     Schedules,
-    /// Redelivery counts.
+    /// Persisted redelivery counts.
     RedeliveryCounts,
-    /// Replicators, their marks, and migrations to other clusters.
+    /// Geo-replication cursors, their deduplication marks, and migrations to other clusters.
     Replication,
     /// Scalable topics.
     ScalableTopics,
-    /// The format itself in each restore point of a backup and in a second file of a directory, so that a restore and a
-    /// repair keep it.
+    /// Copies of the format number in each restore point of a backup and in a second file of a data
+    /// directory, so that a restore or repair preserves the format.
     FormatCopies,
-    /// Versions of a schema in keys of their own, which outlast a deletion of the schema.
+    /// Schema versions stored under separate keys, which survive the deletion of the schema.
     SchemaKeys,
-    /// Acknowledgments that travel between regions by their origins, and what regions know of each other.
+    /// Acknowledgments that are replicated between regions by the entries' original positions, and
+    /// each region's stored state about the other regions.
     RegionState,
-    /// What a segment passes on to its children.
+    /// The state that a segment of a scalable topic passes on to its child segments: its epoch,
+    /// fences and sequence ids.
     SegmentHeritage,
-    /// The keys of packages, and the topics with their files.
+    /// The metadata keys of packages, and the topics that store their files.
     Packages,
 }
 
 impl Feature {
-    /// The first format that has it. A format that is on the main branch gets no further feature.
+    /// Returns the first format that supports this feature. A format never gains further features
+    /// once it is on the main branch.
     pub const fn format(self) -> Format {
         Format(match self {
-            // Only a cluster runs in a format below `Format::AUTOMATIC`, so these numbers are those of clusters.
+            // Only clusters run in formats below `Format::AUTOMATIC`, so these are the format
+            // numbers that clusters store.
             Self::RestorePoints => 2,
             Self::Detours => 3,
             Self::Catalogs | Self::Bitmaps => 4,
@@ -58,26 +64,27 @@ impl Feature {
     }
 }
 
-/// The numbers that a cluster and a backup store for [`Format::AUTOMATIC`]. Later formats have one number everywhere.
+/// The numbers that a cluster and a backup store for [`Format::AUTOMATIC`]. Later formats use the
+/// same number everywhere.
 const AUTOMATIC_IN_CLUSTER: u32 = 7;
 const AUTOMATIC_IN_BACKUP: u32 = 5;
 
 impl Format {
-    /// Older data rises to this format by itself. Only `vela upgrade` goes beyond it.
+    /// Older data is upgraded to this format automatically. Later formats require `vela upgrade`.
     pub const AUTOMATIC: Self = Self(9);
-    /// The format of new installations, and the last that this version reads.
+    /// The format of new installations, and the newest format that this release reads.
     pub const NEWEST: Self = Self(11);
 
-    /// Whether data of this format may have the feature.
+    /// Returns whether data in this format may use `feature`.
     #[inline]
     pub const fn allows(self, feature: Feature) -> bool {
         self.0 >= feature.format().0
     }
 
-    /// [`Self::allows`] for a feature that a user has asked for.
+    /// Like [`Self::allows`], for a feature that a user has requested.
     ///
     /// # Errors
-    /// What the user has to do first.
+    /// Returns an error that tells the user how to upgrade the format.
     pub const fn require(self, feature: Feature) -> Result<(), TooOld> {
         match self.allows(feature) {
             true => Ok(()),
@@ -88,17 +95,17 @@ impl Format {
         }
     }
 
-    /// The number that operators see, and that a data directory stores.
+    /// Returns the format number that operators see and that a data directory stores.
     pub const fn number(self) -> u32 {
         self.0
     }
 
-    /// The format in which a directory or a backup that has stored this number is continued.
+    /// Returns the format to use for a data directory or backup that has stored this number.
     pub fn of_single_broker(stored: u32) -> Self {
         Self(stored).max(Self::AUTOMATIC)
     }
 
-    /// The format of a cluster that has stored this number.
+    /// Returns the format of a cluster that has stored this number.
     pub const fn of_cluster(stored: u32) -> Self {
         match stored {
             AUTOMATIC_IN_CLUSTER => Self::AUTOMATIC,
@@ -106,7 +113,7 @@ impl Format {
         }
     }
 
-    /// The number that a cluster stores.
+    /// Returns the number that a cluster stores for this format.
     pub const fn in_cluster(self) -> u32 {
         match self {
             Self::AUTOMATIC => AUTOMATIC_IN_CLUSTER,
@@ -114,7 +121,7 @@ impl Format {
         }
     }
 
-    /// The number that a backup stores.
+    /// Returns the number that a backup stores for this format.
     pub fn in_backup(self) -> u32 {
         match self > Self::AUTOMATIC {
             true => self.0,
@@ -122,18 +129,21 @@ impl Format {
         }
     }
 
-    /// Whether this version or an earlier one stores this number in a backup.
+    /// Returns whether `stored` is a format number that this or an earlier release writes to a
+    /// backup.
     pub fn is_known_in_backup(stored: u32) -> bool {
         (1..=AUTOMATIC_IN_BACKUP).contains(&stored)
             || (Self::AUTOMATIC.0 + 1..=Self::NEWEST.0).contains(&stored)
     }
 
-    /// Whether a version that lacks the newest format still opens the data.
+    /// Returns whether a rollback is possible, that is, whether a release without the newest format
+    /// can still open the data.
     pub fn can_go_back(self) -> bool {
         self < Self::NEWEST
     }
 
-    /// Tells the operator the number, and whether there is a way back.
+    /// Returns a message for the operator with the format number and whether a rollback is
+    /// possible.
     pub fn describe(self) -> String {
         let back = "so you can still go back to any version that reads it";
         let rest = if !self.can_go_back() {
@@ -149,7 +159,7 @@ impl Format {
     }
 }
 
-/// Code that is told no format writes nothing that needs `vela upgrade`.
+/// The default format allows only the features that need no `vela upgrade`.
 impl Default for Format {
     fn default() -> Self {
         Self::AUTOMATIC
@@ -162,7 +172,8 @@ impl fmt::Display for Format {
     }
 }
 
-/// A feature needs a newer format than the data has. The text follows the feature's name.
+/// The error for a feature that needs a newer format than the stored data has. Its message is meant
+/// to follow the feature's name.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct TooOld {
     found: Format,

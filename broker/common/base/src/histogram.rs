@@ -1,6 +1,7 @@
-//! A histogram for one thread's hot loop: a value costs a few instructions, and nothing is shared.
+//! A single-threaded histogram for hot loops. Recording a value takes a few instructions and no
+//! synchronization.
 
-/// The number of buckets. The last one has everything above 2^24.
+/// The number of buckets. The last bucket counts all values above 2^24.
 const BUCKETS: usize = 26;
 
 /// Counts values in buckets whose upper bounds are the powers of two.
@@ -11,7 +12,7 @@ pub struct Histogram {
 }
 
 impl Histogram {
-    /// Counts a value.
+    /// Records a value.
     #[inline]
     pub fn record(&mut self, value: u64) {
         let exponent = (u64::BITS - value.saturating_sub(1).leading_zeros()) as usize;
@@ -29,7 +30,7 @@ impl Histogram {
         self.sum = self.sum.wrapping_add(other.sum);
     }
 
-    /// How many values were at most 2^`exponent`. `exponent` is at most 24.
+    /// Returns the number of values that were at most 2^`exponent`. `exponent` must not exceed 24.
     pub fn up_to(&self, exponent: usize) -> u64 {
         self.buckets.iter().take(exponent + 1).sum()
     }

@@ -1,19 +1,21 @@
-//! Invariants: conditions that must hold whatever clients send and whatever files contain.
+//! Invariant checks, for conditions that must hold regardless of client input and file contents.
 //!
-//! Under test, or with debug assertions, a broken invariant panics with its values. Otherwise the
-//! broker logs it once per call site, counts it in `vela_invariant_broken_total`, and lets the caller fail the request
-//! or the shard, so it is never reported as a success. Bad input is not a broken invariant: it has its own errors.
+//! Under test, or with debug assertions, a violated invariant panics. Otherwise the broker logs the
+//! violation once per call site and counts it in `vela_invariant_broken_total`. The caller then
+//! fails the request or the shard, so a violation is never reported as a success. Bad input is not
+//! a violated invariant, and has its own errors.
 
 use std::fmt::Arguments;
 use std::panic::Location;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The variable by which `tests/isolation/run` makes a build without debug assertions panic too.
+/// The environment variable that `tests/isolation/run` sets to make violations panic even without
+/// debug assertions.
 const UNDER_TEST: &str = "_VELA_UNDER_TEST";
 
 static BROKEN: AtomicU64 = AtomicU64::new(0);
 
-/// Times an invariant was found broken since the start of the process.
+/// Returns the number of invariant violations since the process started.
 pub fn broken_total() -> u64 {
     BROKEN.load(Ordering::Relaxed)
 }
@@ -33,7 +35,8 @@ macro_rules! invariant {
     };
 }
 
-/// For a branch that only a bug can reach: `broken!("shard {number} has no log")`.
+/// Reports an invariant violation in a branch that only a bug can reach:
+/// `broken!("shard {number} has no log")`.
 #[macro_export]
 macro_rules! broken {
     ($($text:tt)+) => {{
@@ -42,8 +45,9 @@ macro_rules! broken {
     }};
 }
 
-/// Subtracts a part from the count that includes it: `subtract!(self.bytes, block.len(), "bytes of the cache")`. An
-/// underflow is reported as a broken invariant, and leaves 0.
+/// Subtracts an amount from a counter that must include it: `subtract!(self.bytes, block.len(),
+/// "bytes of the cache")`. An underflow is reported as an invariant violation, and sets the counter
+/// to 0.
 #[macro_export]
 macro_rules! subtract {
     ($count:expr, $part:expr, $what:literal) => {{
@@ -55,7 +59,8 @@ macro_rules! subtract {
 
 pub use crate::{broken, invariant, subtract};
 
-/// Implements [`broken!`]. `logged` belongs to the call site.
+/// Implements [`broken!`]. `logged` is the call site's flag that records whether it has already
+/// logged a violation.
 #[cold]
 #[inline(never)]
 #[track_caller]

@@ -9,7 +9,7 @@ pub mod invariant;
 pub mod rates;
 pub mod sparse;
 
-/// A number with its noun, such as "1 shard" or "2 shards".
+/// Formats a count with a singular or plural noun, such as "1 shard" or "2 shards".
 pub fn counted(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use vela_limiter::SharedRate;
 
-/// Rates that all cores of a broker share.
+/// Provides the rate limiters that all cores of a broker share.
 pub trait SharedRates: Send + Sync {
-    /// The broker's publish rate.
+    /// Returns the broker-wide publish rate limiter.
     fn broker(&self) -> Arc<SharedRate>;
-    /// The publish rate of a resource group. A name always gives the same limiter.
+    /// Returns the publish rate limiter of a resource group. The same name always returns the same
+    /// limiter.
     fn group(&self, name: &str) -> Arc<SharedRate>;
-    /// The dispatch rate of a resource group, or without one the broker's.
+    /// Returns the dispatch rate limiter of a resource group, or the broker-wide limiter for
+    /// `None`.
     fn dispatch(&self, group: Option<&str>) -> Arc<SharedRate>;
 }

@@ -8,7 +8,7 @@ pub trait Empty: Default + 'static {
     /// An empty collection.
     const EMPTY: &'static Self;
 
-    /// Whether it has no items.
+    /// Returns whether the collection has no items.
     fn is_empty(&self) -> bool;
 }
 
@@ -31,12 +31,12 @@ impl<T: Empty> Sparse<T> {
         result
     }
 
-    /// The collection, for changing its items in place; `None` if it is empty.
+    /// Returns the collection for modifying its items in place, or `None` if it is empty.
     pub fn items_mut(&mut self) -> Option<&mut T> {
         self.0.as_deref_mut()
     }
 
-    /// Takes all items out.
+    /// Returns the collection, leaving this wrapper empty.
     #[inline]
     pub fn take(&mut self) -> T {
         self.0.take().map_or_else(T::default, |value| *value)

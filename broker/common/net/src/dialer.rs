@@ -1,4 +1,4 @@
-//! Connects to a name that may have several addresses, of which some are dead.
+//! Connects to a host name that may resolve to several addresses, some of which may be dead.
 
 use std::io;
 use std::net::IpAddr;
@@ -8,11 +8,12 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-/// The next address is tried too if no connection has come after this time (RFC 8305, section 5).
+/// Delay after which the next address is tried concurrently if no connection is established yet
+/// (RFC 8305, section 5).
 const STAGGER: Duration = Duration::from_millis(250);
 
-/// Makes the connections to one host and port. Each begins with the address after that of the last one, because a
-/// server that hangs still accepts connections.
+/// Opens TCP connections to one host and port. Each connection starts with the address after the
+/// previously used one, because a hanging server still accepts connections.
 #[derive(Debug)]
 pub struct Dialer {
     host: String,
@@ -21,7 +22,7 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// `host` is a name or an IP address.
+    /// Creates a dialer. `host` is a host name or an IP address.
     pub fn new(host: &str, port: u16) -> Self {
         Self {
             host: host.to_owned(),
@@ -30,10 +31,11 @@ impl Dialer {
         }
     }
 
-    /// A connection without Nagle's delay. The caller limits the time.
+    /// Opens a connection with `TCP_NODELAY` set. The caller must apply a timeout.
     ///
     /// # Errors
-    /// That of [`resolve`](crate::resolve), or that of the last address if all have failed.
+    /// Returns the error of [`resolve`](crate::resolve), or the error of the last address if all
+    /// addresses fail.
     pub async fn connect(&mut self) -> io::Result<TcpStream> {
         let addresses = crate::resolve(&self.host).await?;
         self.connect_to_any(addresses).await
@@ -81,7 +83,7 @@ mod tests {
             socket
         });
         let _listeners = [silent.listen(0), third.listen(8), fourth.listen(8)].map(Result::unwrap);
-        // The kernel drops what comes for a full backlog.
+        // Fill the listen backlog, so that the kernel drops further connection attempts.
         let _filler = TcpStream::connect((addresses[0], port)).await.unwrap();
         let (mut dialer, mut reached) = (Dialer::new("unused", port), Vec::new());
         while !addresses[2..].iter().all(|it| reached.contains(it)) {

@@ -1,4 +1,5 @@
-//! What connections to the bucket, to etcd and to other brokers share.
+//! Networking helpers for outgoing connections to the bucket, the metadata store and other brokers:
+//! DNS resolution, dialing and idle timeouts.
 //!
 //! This crate is internal: any release may change its API.
 

@@ -1,4 +1,4 @@
-//! Tells a slow connection from a silent one.
+//! Idle timeouts that distinguish a slow connection from a dead connection.
 
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
@@ -9,7 +9,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, timeout};
 
-/// When bytes have last arrived on a connection. Written bytes do not count: the kernel takes them for a dead peer too.
+/// The time at which bytes last arrived on a connection. Written bytes do not count, because the
+/// kernel accepts writes even if the peer is dead.
 #[derive(Clone, Debug)]
 pub struct Progress(Arc<Mutex<Instant>>);
 
@@ -20,32 +21,33 @@ impl Default for Progress {
 }
 
 impl Progress {
-    /// The same stream, whose reads count as progress. So does its arrival.
+    /// Wraps `stream` so that its reads count as progress. This call also counts as progress.
     pub fn track<S>(&self, stream: S) -> Tracked<S> {
         self.note();
         let progress = self.clone();
         Tracked { stream, progress }
     }
 
-    /// Counts this moment as progress.
+    /// Records progress at the current time.
     pub fn note(&self) {
         *self.last() = Instant::now();
     }
 
-    /// The time since the last progress.
+    /// Returns the time since the last progress.
     pub fn silence(&self) -> Duration {
         self.last().elapsed()
     }
 
-    /// The output of `work`; `None` if it has waited for `limit` without any progress.
+    /// Runs `work` with an idle timeout. Returns `None` if there is no progress for `limit`.
     pub async fn unless_silent<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
         self.unless_silent_for(|| limit, work).await.ok()
     }
 
-    /// The same with a `limit` that is asked again whenever it is reached. Its largest value counts.
+    /// Runs `work` with an idle timeout that is recomputed by `limit` whenever it expires. The
+    /// largest value returned so far applies.
     ///
     /// # Errors
-    /// That value, when `work` was dropped.
+    /// On timeout, drops `work` and returns the timeout that applied.
     pub async fn unless_silent_for<F: Future>(
         &self,
         limit: impl Fn() -> Duration,
@@ -57,7 +59,8 @@ impl Progress {
             if let Ok(output) = timeout(rest, &mut work).await {
                 return Ok(output);
             }
-            // If this thread has stood still, the connection's task has yet to read what came meanwhile.
+            // Yield first: if this thread was stalled, the connection's task has not yet read the
+            // data that arrived in the meantime.
             tokio::task::yield_now().await;
             most = most.max(limit());
             rest = most.checked_sub(self.silence()).ok_or(most)?;
@@ -69,7 +72,7 @@ impl Progress {
     }
 }
 
-/// See [`Progress::track`].
+/// A stream whose reads are recorded as progress. See [`Progress::track`].
 #[derive(Debug)]
 pub struct Tracked<S> {
     stream: S,

@@ -1,4 +1,5 @@
-//! The resolver of the process. It keeps the last good addresses of each name, so an outage of DNS stops nothing that ran.
+//! The process-wide DNS resolver. It caches the last successful result for each name, so a DNS
+//! outage does not break access to known hosts.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,23 +10,26 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-/// Names that are kept. A further one replaces the one that was looked up longest ago, or fails if all are being
-/// looked up. Each has at most one lookup, and so one thread, at a time.
+/// Maximum number of cached names. A new name evicts the least recently looked up name, or fails if
+/// all names have a lookup in progress. Each name has at most one lookup, and so one thread, at a
+/// time.
 const NAMES_MAX: usize = 1024;
 
-/// Addresses that are kept of one name. Further ones are not used.
+/// Maximum number of addresses cached per name. Further addresses are ignored.
 const ADDRESSES_MAX: usize = 32;
 
-/// A name that has addresses is looked up at most this often.
+/// Minimum interval between lookups of a name that has cached addresses.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// How long a lookup is awaited although there are older addresses. So a DNS that works is never overruled.
+/// How long to wait for a lookup before falling back to cached addresses, so that a working DNS
+/// server always takes precedence.
 const GRACE: Duration = Duration::from_millis(50);
 
-/// The addresses of a host name or IP address, at least one, in the system's order. Needs a runtime with timers.
+/// Resolves a host name or IP address to at least one address, in the system's order. Needs a Tokio
+/// runtime with timers.
 ///
 /// # Errors
-/// The system's error, if the name has not had an address since the process started.
+/// Returns the system's error if the name has never been resolved since the process started.
 pub async fn resolve(host: &str) -> io::Result<Vec<IpAddr>> {
     static RESOLVER: LazyLock<Resolver> = LazyLock::new(|| Resolver::new(ask_system));
     match host.trim_matches(['[', ']']).parse() {
@@ -51,12 +55,13 @@ struct Name {
     /// When the last lookup began.
     asked: Option<Instant>,
     is_pending: bool,
-    /// Why the last lookup that has ended gave no address.
+    /// The error of the last completed lookup, if it returned no address.
     failure: Option<String>,
 }
 
 impl Name {
-    /// Returns whether a lookup is due, which the caller must then make.
+    /// Marks a lookup as started if one is due. If this returns true, the caller must perform the
+    /// lookup.
     fn begin(&mut self) -> bool {
         let is_recent = self.asked.is_some_and(|at| at.elapsed() < FRESH);
         if self.is_pending || (is_recent && !self.addresses.is_empty()) {
@@ -102,7 +107,8 @@ impl Resolver {
             name.asked.filter(|_| !name.addresses.is_empty())
         };
         let mut changes = name.subscribe();
-        // `name` keeps the channel open, and after the grace the older addresses serve: neither wait can fail.
+        // Both results can be ignored: `name` keeps the channel open, and after a timeout the
+        // cached addresses are used.
         let ended = async { drop(changes.wait_for(|it| !it.is_pending).await) };
         match limit {
             Some(asked) => timeout_at(asked + GRACE, ended).await.unwrap_or(()),
@@ -130,7 +136,8 @@ impl Resolver {
         Ok(names.entry(host.to_owned()).or_default().clone())
     }
 
-    /// Uses a thread of its own, because a runtime that ends would wait for a blocking task.
+    /// Starts a lookup on a dedicated thread. A Tokio blocking task would delay the runtime's
+    /// shutdown.
     fn look_up(&self, host: &str, name: &watch::Sender<Name>) {
         let work = {
             let (lookup, host, name) = (Arc::clone(&self.lookup), host.to_owned(), name.clone());

@@ -1,12 +1,13 @@
-//! The memory and CPU time that this process may use.
+//! Detects the memory and CPU limits of this process.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Where control groups are mounted.
+/// The mount point of the cgroup file system.
 const GROUPS: &str = "/sys/fs/cgroup";
 
-/// The lowest memory limit of the process's control groups, or the machine's memory, in bytes; 0 if unknown.
+/// Returns the lowest memory limit of the process's cgroups or the machine's memory in bytes, or 0
+/// if unknown.
 pub fn memory() -> u64 {
     let machine = fs::read_to_string("/proc/meminfo").ok();
     let machine = machine.as_deref().and_then(machine_memory);
@@ -18,7 +19,7 @@ fn memory_within(root: &Path, groups: &str) -> Option<u64> {
     lowest_limit(root, groups).map(|(limit, _)| limit)
 }
 
-/// The lowest memory limit, and the file that sets it.
+/// Returns the lowest cgroup memory limit, and the file that sets it.
 fn lowest_limit(root: &Path, groups: &str) -> Option<(u64, PathBuf)> {
     let files = limit_files(root, groups, &MEMORY).into_iter();
     files
@@ -26,8 +27,9 @@ fn lowest_limit(root: &Path, groups: &str) -> Option<(u64, PathBuf)> {
         .min()
 }
 
-/// The `memory.stat` of the control group with the lowest limit. `None` if `limit` is at most half of that, because the group is then
-/// likely to contain other programs.
+/// Returns the path of `memory.stat` in the cgroup with the lowest limit. Returns `None` if `limit`
+/// is at most half of that cgroup's limit, because the cgroup then probably contains other
+/// programs.
 pub(crate) fn statistics_of_group(limit: u64) -> Option<PathBuf> {
     statistics_within(Path::new(GROUPS), &own_groups(), limit)
 }
@@ -37,7 +39,8 @@ fn statistics_within(root: &Path, groups: &str, limit: u64) -> Option<PathBuf> {
     (lowest / 2 < limit).then(|| file.with_file_name("memory.stat"))
 }
 
-/// The CPU quota of the process's control groups, rounded up to whole CPUs; `None` without a quota.
+/// Returns the CPU quota of the process's cgroups, rounded up to whole CPUs, or `None` if there is
+/// no quota.
 pub fn processors() -> Option<usize> {
     processors_within(Path::new(GROUPS), &own_groups())
 }
@@ -47,8 +50,8 @@ fn processors_within(root: &Path, groups: &str) -> Option<usize> {
     quotas.filter_map(|file| quota(&file)).min()
 }
 
-/// The quota in `file`. Both cgroup versions give the time allowed per period; a value that is no number means no
-/// quota.
+/// Reads the CPU quota from `file`. Both cgroup versions give the CPU time allowed per period. A
+/// non-numeric value means no quota.
 fn quota(file: &Path) -> Option<usize> {
     let text = fs::read_to_string(file).ok()?;
     let mut words = text.split_whitespace();
@@ -72,14 +75,14 @@ fn machine_memory(meminfo: &str) -> Option<u64> {
     bytes_of(meminfo, "MemTotal:")
 }
 
-/// The size in the line with this label, of a file like `/proc/meminfo`.
+/// Returns the size in bytes from the line with `label`, in a text formatted like `/proc/meminfo`.
 pub fn bytes_of(text: &str, label: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     let kib: u64 = line.trim().trim_end_matches("kB").trim().parse().ok()?;
     kib.checked_mul(1024)
 }
 
-/// A limit of control groups: its controller, and the names of its files in versions 1 and 2.
+/// Describes a cgroup limit: its controller, and its file names in cgroup v1 and v2.
 struct Limit {
     controller: &'static str,
     version_1: &'static [&'static str],
@@ -89,7 +92,7 @@ struct Limit {
 const MEMORY: Limit = Limit {
     controller: "memory",
     version_1: &["memory.limit_in_bytes"],
-    // The kernel kills a process at the first limit, and throttles it at the second.
+    // The kernel kills a process at `memory.max`, and throttles it at `memory.high`.
     version_2: &["memory.max", "memory.high"],
 };
 
@@ -99,8 +102,8 @@ const PROCESSORS: Limit = Limit {
     version_2: &["cpu.max"],
 };
 
-/// The files with a limit of the process's groups and of all their ancestors. Inside a container a group's path may not
-/// exist, so the root is included.
+/// Returns the limit files of the process's cgroups and all their ancestors. The root is included
+/// because a cgroup's path may not exist inside a container.
 fn limit_files(root: &Path, groups: &str, limit: &Limit) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for line in groups.lines() {
@@ -198,7 +201,7 @@ mod tests {
                 "{groups}"
             );
         }
-        // As in a container: the group's path is the host's, the files are at the root.
+        // Simulate a container: the cgroup path is the host's path, but the files are at the root.
         write("cpu.max", "150000 100000\n");
         assert_eq!(processors_within(root.path(), "0::/docker/1\n"), Some(2));
     }

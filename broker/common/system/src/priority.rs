@@ -1,19 +1,22 @@
-//! Priorities of the threads that share CPUs with the cores.
+//! Scheduling priorities of the threads that share CPUs with the core (event loop) threads.
 
-/// How much lower than that of the cores a thread's priority is, as a nice value.
+/// The nice value of a helper thread, relative to the core threads.
 #[derive(Debug, Clone, Copy)]
 pub enum Niceness {
-    /// A third, for cold reads, sorts and merges.
+    /// For cold reads, sorts and merges. Gets about a third of a CPU that a core thread saturates.
     Background = 3,
-    /// A sixth of a CPU that a core saturates, so that such a broker is still scraped in time.
+    /// For HTTP. Gets about a sixth of a saturated CPU, so that metrics of a busy broker are still
+    /// scraped in time.
     Http = 7,
-    /// A tenth, for work that unauthenticated clients can cause: handshakes and signatures.
+    /// For work that unauthenticated clients can cause, such as TLS handshakes and signature
+    /// checks. Gets about a tenth of a saturated CPU.
     Unauthenticated = 10,
 }
 
-/// Lowers the priority of the calling thread, so that a core on the same CPU gets most of it.
+/// Lowers the priority of the calling thread, so that a core thread on the same CPU gets most of
+/// the CPU time.
 pub fn give_way_to_cores(niceness: Niceness) {
-    // On Linux this changes the calling thread only.
+    // On Linux, `nice` affects only the calling thread.
     if let Err(error) = rustix::process::nice(niceness as i32) {
         tracing::debug!("a thread keeps the priority of the cores: {error}");
     }

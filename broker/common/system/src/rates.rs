@@ -1,11 +1,11 @@
-//! The publish and dispatch rates that all cores share, by name.
+//! The publish and dispatch rate limiters that all cores share, looked up by resource group name.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use vela_base::rates::SharedRates;
 use vela_limiter::SharedRate;
 
-/// The broker's rate limiters, and those of each resource group that was ever requested.
+/// The broker-wide rate limiters, and the limiters of each resource group that was ever requested.
 #[derive(Debug)]
 pub struct RateTable {
     broker: Arc<SharedRate>,

@@ -22,21 +22,25 @@ use vela_limiter::{Account, Kind};
 use self::receiving::ReceiveBuffer;
 use self::sending::SendQueue;
 
-/// The smallest receive buffer is one part in so many of the memory limit, within the next two bounds.
+/// The minimum receive buffer size is the memory limit divided by this number, clamped to
+/// `MINIMUM_LOW..=MINIMUM_HIGH`.
 const MINIMUM_PART: u64 = 32 << 10;
 const MINIMUM_LOW: u64 = 8 << 10;
 const MINIMUM_HIGH: u64 = 128 << 10;
-/// Each pool is one part in so many of the memory that the broker's state leaves free.
+/// The size of each socket buffer pool is the memory not used by the broker's state, divided by
+/// this number.
 const POOL_PART: u64 = 6;
-/// The largest window whose scale is 128 bytes. The kernel rounds the rest of a window up to its scale in each acknowledgment, so with a
-/// coarser scale small packets never close the window. They overflow the buffer, and their sender backs off for up to two minutes.
+/// The largest TCP window whose window scale has a granularity of 128 bytes. The kernel rounds the
+/// remaining window up to that granularity in each ACK, so with a coarser scale, small packets
+/// never close the window. They then overflow the buffer, and the sender backs off for up to two
+/// minutes.
 const FINE_WINDOW: usize = (u16::MAX as usize) << 7;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The bytes that sockets have beyond their minimum, in one direction.
+/// The total bytes that sockets use beyond their minimum buffer size, in one direction.
 #[derive(Debug, Default)]
 struct Charged(AtomicUsize);
 
@@ -45,7 +49,7 @@ impl Charged {
         self.0.load(Relaxed)
     }
 
-    /// Changes one socket's charge.
+    /// Changes one socket's contribution from `before` to `bytes`.
     fn replace(&self, before: usize, bytes: usize) {
         if before != bytes {
             self.0.fetch_add(bytes.wrapping_sub(before), Relaxed);
@@ -53,32 +57,33 @@ impl Charged {
     }
 }
 
-/// The memory for the sockets of all ports. Sizes are bytes.
+/// The memory budget for the kernel buffers of client sockets on all ports. All sizes are in bytes.
 #[derive(Debug)]
 pub struct SocketBudget {
     account: Account,
     sockets: Mutex<Slab<Weak<Socket>>>,
     count: AtomicUsize,
-    /// The sockets that receive enough to want a larger buffer.
+    /// The number of sockets that receive enough data to need a larger buffer.
     busy: AtomicUsize,
     receiving: Charged,
     sending: Charged,
-    /// A socket got less than it wanted since the last [`Self::rebalance`].
+    /// Whether a socket was granted less buffer than it needed since the last [`Self::rebalance`].
     is_short: AtomicBool,
     is_stopping: AtomicBool,
     receive_min: usize,
     receive_max: usize,
     settable_max: usize,
-    /// Whether the kernel has `SO_BUF_LOCK`, as since Linux 5.14.
+    /// Whether the kernel supports `SO_BUF_LOCK`, which was added in Linux 5.14.
     can_unlock: bool,
     shrinks_windows: bool,
 }
 
 impl SocketBudget {
-    /// A budget within the limit of `account`.
+    /// Creates a budget within the memory limit of `account`.
     pub fn new(account: Account) -> Arc<Self> {
         let can_unlock = kernel::can_unlock();
-        // An older kernel offers its default window in each handshake, and the buffer has to hold that.
+        // An older kernel advertises its default window in every handshake, so the minimum buffer
+        // must hold that window.
         let lowest = if can_unlock {
             MINIMUM_LOW
         } else {
@@ -102,7 +107,8 @@ impl SocketBudget {
         })
     }
 
-    /// Prepares a socket that is about to listen or connect. TCP cannot take back the window or the window scale of its handshake.
+    /// Configures a socket before it listens or connects, because TCP cannot reduce the window or
+    /// window scale advertised in the handshake.
     pub fn prepare(&self, socket: BorrowedFd<'_>) {
         if !self.shrinks_windows {
             log_failure(kernel::limit_window(socket, FINE_WINDOW));
@@ -113,14 +119,17 @@ impl SocketBudget {
     }
 
     fn narrow(&self, socket: BorrowedFd<'_>) -> io::Result<()> {
-        // A peer whose segments are larger than the window sends only when a timer of 200 ms expires.
+        // Limit the MSS, because a peer whose segments are larger than the window sends only when a
+        // 200 ms timer expires.
         kernel::limit_segments(socket, self.receive_min / 4)?;
         kernel::set_receive_buffer(socket, self.receive_min)?;
-        // A handshake with a locked size would rule out window scaling.
+        // Unlock the buffer size, because a handshake with a locked size would disable window
+        // scaling.
         kernel::unlock_both(socket)
     }
 
-    /// Adds a connected socket. All its reads and writes must be reported to the returned value.
+    /// Registers a connected socket. All its reads and writes must be reported to the returned
+    /// value.
     pub fn register(self: &Arc<Self>, stream: Arc<dyn AsFd + Send + Sync>) -> SocketShare {
         self.count.fetch_add(1, Relaxed);
         let socket = Arc::new_cyclic(|socket| Socket {
@@ -138,7 +147,8 @@ impl SocketBudget {
         }
     }
 
-    /// From now on, the kernel still transmits the rest of a closed socket.
+    /// Marks the broker as stopping. From now on, closing a socket lets the kernel transmit its
+    /// unsent bytes instead of resetting the connection.
     pub fn stop(&self) {
         self.is_stopping.store(true, Relaxed);
     }
@@ -148,7 +158,7 @@ impl SocketBudget {
         self.receive_min / 2
     }
 
-    /// The size of each pool.
+    /// Returns the size in bytes of each of the two pools (receive and send).
     fn pool(&self) -> usize {
         let account = &self.account;
         let buffers = account.held(Kind::Buffers) + account.held(Kind::Kernel);
@@ -157,13 +167,14 @@ impl SocketBudget {
         (free / POOL_PART).max(account.headroom() / 16) as usize
     }
 
-    /// The lock is held for one socket at a time, because cores take it to accept and to close.
+    /// Iterates over all registered sockets. The lock is taken per socket, because cores need the
+    /// same lock to accept and close connections.
     fn all(&self) -> impl Iterator<Item = Arc<Socket>> {
         let slots = lock(&self.sockets).capacity();
         (0..slots).filter_map(|key| lock(&self.sockets).get(key)?.upgrade())
     }
 
-    /// Takes memory back from sockets that are idle or have more than their share, if it is needed.
+    /// If memory is short, reclaims buffer space from sockets that are idle or exceed their share.
     pub fn rebalance(&self, now: Instant) {
         if self.is_short.swap(false, Relaxed) || self.receiving.get() > self.pool() {
             for socket in self.all() {
@@ -173,8 +184,9 @@ impl SocketBudget {
         }
     }
 
-    /// The last resort if the minimums alone fill the memory: resets the connections with the fullest buffers, until
-    /// `bytes` are freed or the rest fits a pool. Returns their number.
+    /// Resets the connections with the fullest buffers, until `bytes` are freed or the remaining
+    /// buffers fit in one pool. This is the last resort when the minimum buffers alone exhaust
+    /// memory. Returns the number of reset connections.
     pub fn reset_fullest(&self, bytes: usize) -> usize {
         let measure = |it: Arc<Socket>| Some((log_failure(kernel::queued_memory(it.fd()))?, it));
         let mut sockets = Vec::from_iter(self.all().filter_map(measure));
@@ -182,7 +194,8 @@ impl SocketBudget {
         let total: usize = sockets.iter().map(|(queued, _)| queued).sum();
         let (mut excess, mut resets) = (bytes.min(total.saturating_sub(self.pool())), 0);
         while let Some((queued, socket)) = sockets.pop_if(|_| excess > 0) {
-            // Unlike a shutdown, this frees both queues at once. The owner's next call fails.
+            // Unlike a shutdown, this disconnect frees both queues immediately. The owner's next
+            // call on the socket fails.
             log_failure(rustix::net::connect_unspec(socket.fd()).map_err(Into::into));
             excess = excess.saturating_sub(queued);
             resets += 1;
@@ -191,13 +204,14 @@ impl SocketBudget {
     }
 }
 
-/// A socket whose options fail keeps its buffers. Its next read or write reports whether it is broken.
+/// Logs and ignores a failed socket option call. The socket keeps its buffers, and its next read or
+/// write reveals whether it is broken.
 fn log_failure<T>(result: io::Result<T>) -> Option<T> {
     let log = |error: &io::Error| tracing::debug!("cannot manage the buffers of a socket: {error}");
     result.inspect_err(log).ok()
 }
 
-/// The part of a socket that its owner shares with the thread that rebalances.
+/// The per-socket state that the socket's owner shares with the rebalancing thread.
 struct Socket {
     budget: Arc<SocketBudget>,
     key: usize,
@@ -211,7 +225,8 @@ impl Socket {
         self.stream.as_fd()
     }
 
-    /// The kernel counts a FIN as a byte.
+    /// Returns the number of unsent bytes. One byte is subtracted, because the kernel counts a FIN
+    /// as a byte.
     fn unsent(&self) -> usize {
         log_failure(kernel::unsent(self.fd()))
             .unwrap_or(0)
@@ -221,7 +236,8 @@ impl Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        // After an orderly close, the kernel would keep unsent bytes for minutes.
+        // Reset the connection, because after a normal close the kernel would keep the unsent bytes
+        // for minutes.
         if !self.budget.is_stopping.load(Relaxed) && self.unsent() > 0 {
             let reset = sockopt::set_socket_linger(self.fd(), Some(Duration::ZERO));
             log_failure(reset.map_err(Into::into));
@@ -233,12 +249,13 @@ impl Drop for Socket {
     }
 }
 
-/// One socket's part of the budget. If it is dropped with unsent bytes, the close resets the connection.
+/// One socket's share of the kernel buffer budget. If it is dropped while bytes are unsent, closing
+/// the socket resets the connection.
 pub struct SocketShare {
     socket: Arc<Socket>,
-    /// Bytes that may be written without a look at the send queue.
+    /// Bytes that may be written without checking the length of the send queue.
     credit: u32,
-    /// Bytes that were read and not yet reported to the receive buffer.
+    /// Bytes that were read but not yet reported to the receive buffer's sizing logic.
     received: u32,
 }
 
@@ -257,10 +274,12 @@ impl SocketShare {
         log_failure(lock(&socket.receiving).note_read(&socket.budget, socket.fd(), bytes));
     }
 
-    /// How many of `wanted` bytes may be written now: at least one, unless none is wanted.
+    /// Returns how many of `wanted` bytes may be written now. The result is at least 1, unless
+    /// `wanted` is 0.
     ///
     /// # Errors
-    /// `WouldBlock` if none. The socket then polls as writable when its queue has become shorter.
+    /// Returns `WouldBlock` if nothing may be written. The socket then polls as writable once its
+    /// send queue has shrunk.
     #[inline]
     pub fn send_room(&mut self, wanted: usize) -> io::Result<usize> {
         let mut credit = self.credit as usize;
@@ -272,20 +291,22 @@ impl SocketShare {
         Ok(wanted.min(credit))
     }
 
-    /// Reports the bytes that the kernel has taken, after each attempt to write.
+    /// Reports the number of bytes that the kernel accepted. Must be called after each write
+    /// attempt.
     #[inline]
     pub fn sent(&mut self, bytes: usize) {
-        // Credit beyond the minimum would outlive its charge.
+        // Cap the credit at the minimum, because any excess would remain usable after its charge to
+        // the pool has been released.
         self.credit = self
             .credit
             .saturating_sub(bytes as u32)
             .min(self.socket.budget.send_min() as u32);
     }
 
-    /// Calls `write` with as much of `slices` as there is room for, and reports its result.
+    /// Calls `write` with as much of `slices` as the budget allows, and records the result.
     ///
     /// # Errors
-    /// Those of `write` and of [`Self::send_room`].
+    /// Returns the errors of `write` and of [`Self::send_room`].
     pub fn send(
         &mut self,
         slices: &[io::IoSlice<'_>],
@@ -300,15 +321,16 @@ impl SocketShare {
         written
     }
 
-    /// The bytes that a close would discard.
+    /// Returns the number of unsent bytes, which closing the socket would discard.
     pub fn unsent(&self) -> usize {
         self.socket.unsent()
     }
 
-    /// Ends the output after all that was written.
+    /// Shuts down the write side, so that the peer sees the end of the stream after all written
+    /// data.
     ///
     /// # Errors
-    /// Those of the socket.
+    /// Returns the socket's error.
     pub fn shut_down(&self) -> io::Result<()> {
         Ok(rustix::net::shutdown(
             self.socket.fd(),
@@ -316,7 +338,8 @@ impl SocketShare {
         )?)
     }
 
-    /// Keeps the socket open and charged until all is transmitted, or the peer has read nothing for `patience`.
+    /// Keeps the socket open and charged to the budget until all data is transmitted, or the peer
+    /// has read nothing for `patience`.
     pub fn linger(&self, patience: Duration) -> impl Future<Output = ()> + use<> {
         log_failure(self.shut_down());
         let socket = Arc::clone(&self.socket);
@@ -334,7 +357,7 @@ impl SocketShare {
     }
 }
 
-/// The first `bytes` of `slices`.
+/// Returns `slices` truncated to a total of `bytes` bytes.
 pub fn first_bytes<'a>(slices: &'a [io::IoSlice<'a>], mut bytes: usize) -> Vec<io::IoSlice<'a>> {
     let cut = |slice: &'a io::IoSlice<'a>| {
         let part = slice.get(..bytes.min(slice.len())).filter(|_| bytes > 0)?;

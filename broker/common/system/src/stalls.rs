@@ -1,7 +1,7 @@
-//! Finds reads, writes, jobs and threads that make no progress.
+//! Detects reads, writes, jobs and threads that make no progress.
 //!
-//! Work holds an [`Activity`] while it is under way, and counts its steps there. One thread calls [`Stalls::check`], so the
-//! work itself never reads a clock.
+//! Running work holds an [`Activity`] and counts its steps there. A separate thread calls
+//! [`Stalls::check`], so the work itself never reads a clock.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,23 +11,24 @@ use slab::Slab;
 
 /// The time without progress after which work counts as stalled.
 pub const STALL_TIME: Duration = Duration::from_secs(60);
-/// How often an event loop shows that it runs.
+/// The interval at which an event loop reports that it is still running.
 pub const HEARTBEAT: Duration = Duration::from_secs(10);
 
-/// The work of this process.
+/// The process-wide registry of work that is monitored for stalls.
 pub static STALLS: Stalls = Stalls::new();
 
-/// What may stall.
+/// The thread or operation that is monitored for stalls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// The thread of this name. A restart cures its stall.
+    /// The thread with this name. Restarting the process fixes such a stall.
     Thread(Arc<str>),
-    /// Work for the shard with this number, such as "A read". It may wait for a disk or a bucket.
+    /// An operation for the shard with this number, with a description such as "A read". The
+    /// operation may be waiting for a disk or a bucket.
     Shard(u32, &'static str),
 }
 
 impl Subject {
-    /// The calling thread.
+    /// Returns the subject for the calling thread.
     pub fn this_thread() -> Self {
         Self::Thread(std::thread::current().name().unwrap_or("unnamed").into())
     }
@@ -45,9 +46,9 @@ impl std::fmt::Display for Subject {
 /// Work that has made no progress for at least [`STALL_TIME`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// The work.
+    /// The stalled thread or operation.
     pub subject: Subject,
-    /// The time since its last step.
+    /// The time since the last progress, in seconds.
     pub seconds: u64,
 }
 
@@ -71,7 +72,7 @@ impl std::fmt::Display for Stall {
 struct Watched {
     subject: Subject,
     steps: Arc<AtomicU64>,
-    /// The steps at the last check, and for how long they have stayed at that.
+    /// The step counter at the last check, and how long it has been unchanged.
     seen: u64,
     still: Duration,
 }
@@ -105,7 +106,7 @@ struct Registry {
     checked_at: Option<Instant>,
 }
 
-/// A set of activities.
+/// A registry of activities that are monitored for stalls.
 pub struct Stalls(Mutex<Registry>);
 
 impl Stalls {
@@ -120,12 +121,13 @@ impl Stalls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Watches work until the returned value is dropped.
+    /// Monitors `subject` for stalls until the returned value is dropped.
     pub fn watch(&'static self, subject: Subject) -> Activity {
         self.watch_counter(subject, Arc::new(AtomicU64::new(1)))
     }
 
-    /// The same for work that counts its steps in `steps`. While that is 0, nothing is under way.
+    /// Like [`Self::watch`], for work that counts its progress in `steps`. A value of 0 means that
+    /// no work is in progress.
     pub fn watch_counter(&'static self, subject: Subject, steps: Arc<AtomicU64>) -> Activity {
         let watched = Watched {
             subject,
@@ -141,10 +143,12 @@ impl Stalls {
         }
     }
 
-    /// Logs the stalls that have begun or ended. To be called more often than every [`HEARTBEAT`].
+    /// Logs the stalls that have begun or ended. Must be called more often than every
+    /// [`HEARTBEAT`].
     pub fn check(&self, now: Instant) {
         let (mut registry, mut begun, mut ended) = (self.lock(), Vec::new(), Vec::new());
-        // A longer gap means that the whole process was paused.
+        // Cap the elapsed time, because a longer gap between checks means that the whole process
+        // was paused.
         let passed = (now - registry.checked_at.replace(now).unwrap_or(now)).min(HEARTBEAT);
         for (_, it) in &mut registry.watched {
             let (steps, before) = (it.steps.load(Relaxed), it.stall());
@@ -163,7 +167,7 @@ impl Stalls {
         ended.into_iter().for_each(log_end);
     }
 
-    /// The stalls as of the last check.
+    /// Returns the stalls as of the last check.
     pub fn current(&self) -> Vec<Stall> {
         distinct(
             self.lock()
@@ -175,7 +179,7 @@ impl Stalls {
     }
 }
 
-/// Work that is under way.
+/// A handle for reporting the progress of running work. Monitoring ends when the handle is dropped.
 pub struct Activity {
     all: &'static Stalls,
     key: usize,
@@ -183,13 +187,13 @@ pub struct Activity {
 }
 
 impl Activity {
-    /// Names the step that is under way; 0 if none is.
+    /// Sets the id of the step in progress, or 0 if the work is idle.
     #[inline]
     pub fn set(&self, step: u64) {
         self.steps.store(step, Relaxed);
     }
 
-    /// Counts progress.
+    /// Records one step of progress.
     pub fn step(&self) {
         self.steps.fetch_add(1, Relaxed);
     }
@@ -202,7 +206,7 @@ impl Drop for Activity {
     }
 }
 
-/// Watches the tokio event loop that runs this future. It never ends.
+/// Monitors the Tokio event loop that runs this future for stalls. Never returns.
 pub async fn heartbeat() {
     let activity = STALLS.watch(Subject::this_thread());
     loop {
@@ -225,7 +229,7 @@ mod tests {
             ALL.check(now);
             Vec::from_iter(ALL.current().iter().map(Stall::to_string))
         };
-        // The process is paused for an hour once.
+        // The gap of 3600 s simulates a process that is paused for an hour.
         assert!(
             [0, 10, 3600, 10, 10, 10]
                 .map(&mut after)

@@ -1,21 +1,22 @@
-//! The memory that this process has, and that the kernel cannot take back.
+//! Measures the memory of this process that the kernel cannot reclaim.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use super::capacity::{bytes_of, statistics_of_group};
 
-/// Open files of the kernel, so that a measurement takes one call and works when descriptors have run out.
+/// Reads the process's memory usage. Keeps the procfs and cgroup files open, so that a measurement
+/// takes one system call and works even when file descriptors are exhausted.
 #[derive(Debug)]
 pub struct Usage {
     status: Option<File>,
     group: Option<File>,
-    /// A control group of version 1 counts sockets apart, if at all.
+    /// The socket memory file of cgroup v1, which accounts for sockets separately, if at all.
     sockets: Option<File>,
 }
 
 impl Usage {
-    /// For a process that has to stay within `limit` bytes.
+    /// Opens the statistics files for a process with a memory limit of `limit` bytes.
     pub fn open(limit: u64) -> Self {
         let status = File::open("/proc/self/status");
         let status = status.inspect_err(|error| {
@@ -31,13 +32,14 @@ impl Usage {
         }
     }
 
-    /// Anonymous resident bytes; 0 if unknown.
+    /// Returns the anonymous resident memory in bytes, or 0 if unknown.
     pub fn resident(&self) -> u64 {
         let anonymous = |file| read(file, |text| bytes_of(text, "RssAnon:"));
         self.status.as_ref().and_then(anonymous).unwrap_or(0)
     }
 
-    /// What the control group charges beside that. All 0 without a group.
+    /// Returns the kernel memory that the cgroup charges in addition to resident memory. All values
+    /// are 0 without a cgroup.
     pub fn kernel(&self) -> KernelMemory {
         if let Some(file) = &self.sockets {
             let sockets = read(file, |text| text.trim().parse().ok()).unwrap_or(0);
@@ -53,14 +55,14 @@ impl Usage {
     }
 }
 
-/// Bytes that the kernel keeps for the process, and cannot free at once.
+/// The memory in bytes that the kernel holds for the process and cannot free immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KernelMemory {
-    /// The buffers of sockets.
+    /// Bytes in socket buffers.
     pub sockets: u64,
-    /// Pages of files that are not written to the disk yet.
+    /// Bytes in file pages that are not yet written to disk.
     pub dirty: u64,
-    /// Rings, page tables, stacks and other objects.
+    /// Bytes in io_uring rings, page tables, stacks and other kernel objects.
     pub objects: u64,
 }
 
@@ -86,7 +88,7 @@ fn kernel_memory(statistics: &str) -> Option<KernelMemory> {
         dirty: sum(&["file_dirty", "file_writeback"]),
         objects: match find("kernel") {
             Some(all) => all.saturating_sub(sum(&["slab_reclaimable"])),
-            // Before Linux 5.18.
+            // Before Linux 5.18, `memory.stat` has no `kernel` total, so sum its components.
             None => sum(&["slab_unreclaimable", "kernel_stack", "pagetables", "percpu"]),
         },
     })

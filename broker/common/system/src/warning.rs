@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-/// Least time between two lines of one [`RateLimitedWarning`].
+/// Minimum interval between two log lines of one [`RateLimitedWarning`].
 const QUIET: Duration = Duration::from_secs(10);
 
-/// A warning that peers can cause at will, and that is therefore not logged too often.
+/// Rate-limits a warning that remote peers can trigger at will.
 #[derive(Debug, Default)]
 pub struct RateLimitedWarning {
     last: Option<Instant>,

@@ -1,18 +1,19 @@
-//! Which restore point a copy is made from. A run that repeats an interrupted one must find the same.
+//! Selects the restore point that a copy is made from. A rerun of an interrupted copy must select
+//! the same point.
 
 use bytes::Bytes;
 use vela_object_store::{Error, PointId};
 
-/// The value of `--at`.
+/// The value of the `--at` option, which selects a restore point by time.
 #[derive(Clone, Debug)]
 pub struct At {
-    /// As it was typed. An age stands for another time in each run.
+    /// The text as the operator typed it. A relative age resolves to a different time in each run.
     pub text: String,
-    /// Milliseconds since 1970.
+    /// The resolved time, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
-/// What the operator has asked for.
+/// The source URL and the restore time that the operator requested.
 pub(super) struct Request<'a> {
     pub(super) url: &'a str,
     pub(super) at: Option<&'a At>,
@@ -23,12 +24,13 @@ impl Request<'_> {
         format!("{}\n{}\n", self.url, self.at.map_or("", |at| &at.text))
     }
 
-    /// What the token of a copy of this point begins with.
+    /// Returns the prefix of the resume token for a copy of restore point `id`.
     pub(super) fn token(&self, id: PointId) -> Bytes {
         format!("{}{id}\n", self.text()).into()
     }
 
-    /// The point of the unfinished copy with the token `earlier`, if that was asked for in the same words.
+    /// Selects the restore point to copy. If the interrupted copy with resume token `earlier` had
+    /// the same arguments, its point is selected again.
     pub(super) fn choose(&self, points: &[PointId], earlier: &[u8]) -> Result<PointId, Error> {
         if let Some(id) = points
             .iter()

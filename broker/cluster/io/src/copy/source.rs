@@ -28,14 +28,15 @@ use super::choice::{At, Request};
 use super::target::{CACHE_BYTES, Copied, NewCluster};
 use crate::store::journal_bucket_url;
 
-/// Epochs that a copy leaves out: the source may have used some since its newest point.
+/// Number of epochs that a copy skips, because the source may have used further epochs since its
+/// newest restore point.
 const EPOCH_MARGIN: u64 = 256;
 
-/// Where the shards of a copy go.
+/// The destination to which a copy writes its shards.
 pub enum Destination<'a> {
-    /// The arguments of [`write_shards`].
+    /// A data directory. The fields are the arguments of [`write_shards`].
     Directory(&'a Path, Format, [u64; 2], &'a FileOptions),
-    /// A cluster.
+    /// A new cluster.
     Cluster(&'a NewCluster<'a>),
 }
 
@@ -56,7 +57,7 @@ impl Destination<'_> {
     }
 }
 
-/// A sentence that names a lost or damaged object of the source.
+/// An error whose message names a lost or damaged object of the source.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Loss(String);
@@ -66,27 +67,30 @@ enum Kind {
     Backup(StoredPoint),
 }
 
-/// See the module. Nothing but a hold is written to its bucket.
+/// A restore point that is open as the source of a copy. The only write to its bucket is the hold
+/// object that keeps the point from expiring.
 pub struct Source {
-    /// The point.
+    /// The id of the restore point.
     pub id: PointId,
-    /// Names the point and the words in which it was asked for.
+    /// The resume token, which identifies the restore point and the arguments that selected it.
     pub token: Bytes,
-    /// All its keys.
+    /// All metadata keys of the restore point, with their values.
     pub metadata: Vec<(String, Bytes)>,
-    /// Above all numbers that the source may have given, also after the point.
+    /// Lower bounds for new epochs and ledger ids. They exceed all values that the source may have
+    /// assigned, even after the restore point.
     pub floors: Floors,
-    /// With the source's own `journalUrl`.
+    /// The settings for accessing the source, with the source's own `journalUrl`.
     settings: Settings,
     kind: Kind,
 }
 
 impl Source {
-    /// The newest point at `storageUrl`, or the last one up to `at`. If `earlier` begins with the token of an
-    /// interrupted run with the same `at`, it is the point of that run.
+    /// Opens the newest restore point at `storageUrl`, or the last point not after `at`. If
+    /// `earlier` starts with the resume token of an interrupted run with the same `at`, opens the
+    /// point of that run.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// Returns a message for the operator.
     pub fn open(settings: &Settings, at: Option<&At>, earlier: &[u8]) -> Result<Self, Failure> {
         let is_cluster = crate::is_cluster_prefix(settings)?;
         let open = async {
@@ -106,7 +110,8 @@ impl Source {
                     .unwrap_or(id),
             )
             .await?;
-            // If the source was stopped since the interrupted run, the operator expects everything.
+            // If the source was shut down after the interrupted run, the operator expects all data,
+            // so keep the newest point.
             if source.id != id && !source.is_of_a_stop() {
                 source = load(id).await?;
             }
@@ -125,7 +130,8 @@ impl Source {
         let (point, mut newest) = (Point::load(bucket, id).await?, Point::default());
         for later in points.iter().rev().take_while(|it| **it > id) {
             newest = match Point::load(bucket, *later).await {
-                // That may be why an older one is asked for.
+                // Damage in a newer restore point may be the reason why an older point was
+                // requested.
                 Err(Error::Absent(_) | Error::Damaged(_)) => continue,
                 outcome => outcome?,
             };
@@ -181,7 +187,7 @@ impl Source {
         })
     }
 
-    /// The format of a copy.
+    /// Returns the storage format in which the copy is written.
     pub fn format(&self) -> Format {
         match &self.kind {
             Kind::Cluster(point) => point.cluster.format().max(Format::AUTOMATIC),
@@ -197,10 +203,10 @@ impl Source {
         }
     }
 
-    /// Refuses a new cluster whose objects would be among the source's.
+    /// Rejects a new cluster whose bucket prefixes overlap with the source's prefixes.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// Returns a message for the operator.
     pub fn refuse_overlap(&self, new: &Settings) -> Result<(), Failure> {
         let url = |it: &Settings| connect(it).map(|it| it.0.report().status().url);
         let folder = |url: &str| format!("{}/", url.trim_end_matches('/'));
@@ -230,14 +236,16 @@ impl Source {
         }
     }
 
-    /// Whether the point has all that the source has: its brokers had stopped, and none has started since.
+    /// Returns whether the restore point contains all data of the source: its brokers had shut
+    /// down, and no broker has started since.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Returns the error of a failed bucket request.
     pub fn has_everything(&self) -> Result<bool, Error> {
         let is_newest = async {
             if let Kind::Cluster(point) = &self.kind {
-                // A broker with another `journalUrl` has its journal in the storage.
+                // A broker with a different `journalUrl` keeps its journal in the `storageUrl`
+                // bucket.
                 for url in ["", &point.cluster.journal_url] {
                     let journals = connect_journal(&self.settings, url)?;
                     if !brokers_after(&journals, point.starts).await?.is_empty() {
@@ -253,11 +261,11 @@ impl Source {
         Ok(self.is_of_a_stop() && run(is_newest)?)
     }
 
-    /// Visits the topics of some shards, without reading their older entries. `needs_shard` takes the number of a shard
-    /// and the count of all shards.
+    /// Visits the topics of selected shards, without reading their older entries. `needs_shard`
+    /// selects a shard, given its number and the total number of shards.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// Returns a message for the operator.
     pub fn visit_topics(
         &self,
         needs_shard: &dyn Fn(u32, u32) -> bool,
@@ -292,10 +300,11 @@ impl Source {
         outcome.map_err(|error| explain(error, self.cluster_shards().is_some()))
     }
 
-    /// Copies the point into so many shards. `shard_of` maps a topic's name to its new shard, if it is copied.
+    /// Copies the restore point into `shards` shards. `shard_of` maps a topic name to its new
+    /// shard, or to `None` to skip the topic.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// Returns a message for the operator.
     pub fn copy(
         &self,
         shards: u32,
@@ -354,7 +363,8 @@ impl Source {
                         .map_or_else(Vec::new, |(it, topics)| it.absent(topics))
                 }
                 Err(error) if losses.is_empty() || damage(&error).is_none() => return Err(error),
-                // What the replay has run into follows from the loss of the checkpoint.
+                // The replay error is a consequence of the lost checkpoint, which is reported
+                // below.
                 Err(_) => {}
             }
             if let Some(loss) = losses.into_iter().next() {
@@ -365,7 +375,8 @@ impl Source {
         Ok(plan)
     }
 
-    /// Holds the point during `work`. After a failure the hold is left to lapse, so that the next run finds the point.
+    /// Keeps the restore point from expiring while `work` runs. After a failure the hold is left to
+    /// time out, so that a rerun still finds the point.
     async fn held<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         let bucket = connect(&self.settings)?;
         let (mut hold, _) = Hold::take(&bucket, self.id, random_nonce()).await?;
@@ -374,7 +385,8 @@ impl Source {
             Either::Right((never, _)) => match never {},
         };
         match &outcome {
-            // It is no damage if the point has expired.
+            // Missing objects are not damage if the restore point has expired, which `release`
+            // reports.
             Err(error) if damage(error).is_some() => hold.release(&bucket).await?,
             Err(_) => {}
             Ok(_) => {
@@ -403,7 +415,7 @@ fn floors(epochs: impl Iterator<Item = u64>, first_ledger: u64) -> Floors {
     }
 }
 
-/// What is lost or damaged, if that is the error.
+/// Returns a description of the lost or damaged data, or `None` if `error` has another cause.
 fn damage(error: &Failure) -> Option<String> {
     let text = match error.downcast_ref() {
         Some(ReshardError::Damaged {
@@ -421,7 +433,7 @@ fn damage(error: &Failure) -> Option<String> {
         _ => matches!(error.downcast_ref()?, Error::Absent(_) | Error::Damaged(_))
             .then(|| error.to_string())?,
     };
-    // That remedy is for a data directory.
+    // Strip the log's repair advice, which applies only to a data directory.
     Some(
         text.trim_end_matches(vela_log::REMEDY)
             .trim_end_matches(". ")
@@ -429,7 +441,7 @@ fn damage(error: &Failure) -> Option<String> {
     )
 }
 
-/// Adds the way forward to an error.
+/// Appends advice to `error` on how the operator can proceed.
 fn explain(error: Failure, is_cluster: bool) -> Failure {
     let remedy = match is_cluster {
         true => "run `vela repair` on the cluster, and give --at a time after that",

@@ -22,13 +22,15 @@ use super::upload::Upload;
 use crate::snapshot::Snapshot;
 use crate::{Buckets, MetadataStore, founding};
 
-/// Bytes of the cache through which a copy reads a cluster's files: that of the source, and that of the target.
+/// Size in bytes of each read cache that a copy uses for cluster files: one for the source and one
+/// for the target.
 pub(super) const CACHE_BYTES: usize = 64 << 20;
 
-/// The token of the copy that has begun to fill the cluster of the settings; empty if there is none.
+/// Returns the resume token of the unfinished copy into the configured cluster, or empty bytes if
+/// there is no such copy.
 ///
 /// # Errors
-/// If etcd has a cluster of this name that is in use, or does not answer.
+/// Fails if the metadata store is unavailable or already has an active cluster of this name.
 pub fn unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
     run(async { import::unfinished(&MetadataStore::new(settings).map_err(Error::Refused)?).await })
 }
@@ -37,10 +39,11 @@ async fn is_marked(bucket: &Client<impl Bucket>) -> Result<bool, Error> {
     bucket.retry(async || bucket.0.has(CLUSTER).await).await
 }
 
-/// Refuses prefixes that have objects and are no cluster's. [`open_target`] refuses those of another cluster.
+/// Rejects bucket prefixes that contain objects but belong to no cluster. [`open_target`] rejects
+/// the prefixes of another cluster.
 ///
 /// # Errors
-/// A text for the operator.
+/// Returns a message for the operator.
 pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
     run(async {
         let buckets = Buckets::open(settings)?;
@@ -54,7 +57,8 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
             }
             let mut foreign = None;
             let mut found = |name: &str| {
-                // An interrupted run may have left those of `test_store`.
+                // Ignore the objects of `test_store`, which an interrupted run may have left
+                // behind.
                 if name.rsplit('/').nth(1) != Some("tests") {
                     foreign.get_or_insert_with(|| name.to_owned());
                 }
@@ -72,10 +76,11 @@ pub fn refuse_foreign_objects(settings: &Settings) -> Result<(), Error> {
     })
 }
 
-/// The cluster that a copy is to fill with data of this format. It is made if it is new.
+/// Returns the record of the cluster that a copy will fill with data in `format`. Creates the
+/// cluster if it does not exist.
 ///
 /// # Errors
-/// etcd or a bucket cannot be used.
+/// Fails if the metadata store or a bucket cannot be used.
 pub fn open_target(settings: &Settings, format: Format) -> Result<ClusterRecord, Failure> {
     let open = async {
         let etcd = MetadataStore::new(settings).map_err(Error::Refused)?;
@@ -98,7 +103,8 @@ async fn check_prefix(
     etcd: &impl CoordinationStore,
     buckets: &Buckets,
 ) -> Result<(), Error> {
-    // The shards that etcd records as done would be missing in this prefix.
+    // The shards that the metadata store records as already copied would be missing under this
+    // prefix.
     if !is_marked(&buckets.storage).await? && !import::unfinished(etcd).await?.is_empty() {
         return Err(Error::Refused(format!(
             "the metadata store has an unfinished copy whose objects are not at this prefix: give the prefix of that run, or delete \
@@ -109,10 +115,10 @@ async fn check_prefix(
     Ok(())
 }
 
-/// [`unfinished_copy`] without creating the tables of a database.
+/// Like [`unfinished_copy`], but does not create the tables of a PostgreSQL metadata store.
 ///
 /// # Errors
-/// As that.
+/// Fails like [`unfinished_copy`].
 pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
     run(async {
         let mut snapshot = Snapshot::take(settings).await?;
@@ -121,16 +127,19 @@ pub fn check_unfinished_copy(settings: &Settings) -> Result<Bytes, Error> {
     })
 }
 
-/// The cluster that [`open_target`] would find or create. Nothing is written.
+/// Returns the record of the cluster that [`open_target`] would find or create, without writing
+/// anything.
 ///
 /// # Errors
-/// As `open_target`, but the id of an existing cluster is not compared with that in the buckets.
+/// Fails like `open_target`, except that the id of an existing cluster is not compared with the id
+/// in the buckets.
 pub fn check_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
     let check = async {
         let (mut snapshot, buckets) = (Snapshot::take(settings).await?, Buckets::open(settings)?);
         snapshot.skips_initialize = true;
         check_prefix(settings, &snapshot, &buckets).await?;
-        // With a record, `found_or_read` would mark the buckets.
+        // If the cluster record exists, `found_or_read` would write the cluster id to the buckets,
+        // so return early.
         if let Some(found) = snapshot.entries.iter().find(|it| it.key == CLUSTER) {
             return ClusterRecord::decode(found.value.clone().unwrap_or_default())
                 .map_err(vela_object_store_io::local);
@@ -145,34 +154,36 @@ pub fn check_target(settings: &Settings) -> Result<ClusterRecord, Failure> {
     Ok(run(check)?)
 }
 
-/// What a copy has done.
+/// The result of a copy.
 #[derive(Debug)]
 pub struct Copied {
-    /// Its entries.
+    /// Statistics about the copied entries.
     pub summary: Summary,
-    /// The shards that this run has completed.
+    /// The number of shards that this run has completed.
     pub shards: u32,
 }
 
-/// A cluster from [`open_target`], and what it gets beside its shards.
+/// A target cluster from [`open_target`], with the metadata and initial counters that a copy stores
+/// in addition to the shards.
 pub struct NewCluster<'a> {
-    /// They name its bucket and its etcd.
+    /// The settings that name the cluster's bucket and metadata store.
     pub settings: &'a Settings,
-    /// Its record.
+    /// The cluster's record in the metadata store.
     pub record: ClusterRecord,
-    /// Names what is copied. A run with the same token continues after the last whole shard, and any other begins anew.
+    /// The resume token, which identifies the source of the copy. A run with the same token resumes
+    /// after the last complete shard. A run with another token starts over.
     pub token: Bytes,
-    /// Where its numbers begin.
+    /// The initial values of the cluster's epochs and ledger ids.
     pub floors: Floors,
-    /// In the order of the keys.
+    /// The metadata to store, sorted by key.
     pub metadata: &'a [(String, Bytes)],
 }
 
 impl NewCluster<'_> {
-    /// Stores the token ahead of [`Self::fill`].
+    /// Stores the resume token before [`Self::fill`] is called.
     ///
     /// # Errors
-    /// As [`Import::begin`].
+    /// Fails like [`Import::begin`].
     pub fn begin(&self) -> Result<(), Error> {
         run(async {
             let etcd = MetadataStore::new(self.settings).map_err(Error::Refused)?;
@@ -182,10 +193,11 @@ impl NewCluster<'_> {
         })
     }
 
-    /// Uploads the shards, stores the metadata and the first restore point, and opens the cluster to brokers.
+    /// Uploads the shards, stores the metadata and the first restore point, and then allows brokers
+    /// to join the cluster.
     ///
     /// # Errors
-    /// Whatever has failed.
+    /// Returns the error of the step that failed.
     pub async fn fill(
         &self,
         plan: Plan<impl StoredShard>,
@@ -201,7 +213,8 @@ impl NewCluster<'_> {
         let shards = (0..plan.shards()).filter_map(lacking).count() as u32;
         let open =
             |shard| Ok(lacking(shard).map(|import| Upload::new(self, import, &files, shard)));
-        // Serving runs what reads ahead, and ends only with the lane.
+        // `serve` runs the read-ahead tasks, and returns only when the work channel (`Lane`) is
+        // dropped.
         let serve = Rc::clone(&files).serve(end);
         let summary = match select(Box::pin(plan.copy(open, progress)), Box::pin(serve)).await {
             Either::Left((outcome, _)) => outcome?,
@@ -216,10 +229,11 @@ impl NewCluster<'_> {
     }
 }
 
-/// [`NewCluster::fill`] with shards that are staged in a data directory. Returns how many this run has uploaded.
+/// Runs [`NewCluster::fill`] with shards that are staged in a data directory. Returns the number of
+/// shards that this run uploaded.
 ///
 /// # Errors
-/// Whatever has failed. Running it again continues after the last whole shard.
+/// Returns the error of the step that failed. A rerun resumes after the last complete shard.
 pub fn migrate(
     settings: &Settings,
     record: ClusterRecord,

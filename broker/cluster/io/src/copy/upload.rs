@@ -1,7 +1,8 @@
-//! A shard of a new cluster, written straight into the bucket.
+//! Writes a shard of a new cluster directly to the bucket.
 //!
-//! All runs of one copy give an object the same content, so a late request of an earlier run does no harm. A run that
-//! another copy has displaced notices that before its next upload.
+//! All runs of the same copy write the same content to an object, so a delayed request from an
+//! earlier run is harmless. A run that another copy has superseded detects this before its next
+//! upload.
 
 use std::io;
 use std::rc::Rc;
@@ -22,9 +23,9 @@ use vela_object_store_io::Objects;
 use super::target::NewCluster;
 use crate::MetadataStore;
 
-/// Bytes of a segment, unless one block has more.
+/// Maximum size of a segment in bytes, unless a single block is larger.
 const SEGMENT_BYTES: usize = 4 << 20;
-/// The size at which a sorted file ends, bytes.
+/// Size in bytes at which a sorted file is closed.
 const FILE_BYTES: u64 = 64 << 20;
 /// The epoch of the blocks and the checkpoint, and the id of the table.
 const FIRST: u64 = 1;
@@ -111,7 +112,7 @@ impl NewShard for Upload<'_> {
     }
 
     async fn append(&mut self, block: Block) -> Result<u64, ReshardError> {
-        // A copy, since a short block may keep a large buffer.
+        // Copy the bytes, because a short block may keep a large buffer alive.
         let bytes = Bytes::copy_from_slice(&packed(&block));
         if self.waiting.1 + bytes.len() > SEGMENT_BYTES {
             self.put_segment().await.map_err(io::Error::other)?;
@@ -182,7 +183,8 @@ impl NewShard for Upload<'_> {
     }
 }
 
-/// Keeps damage in the new cluster from being taken for damage in the source.
+/// Converts a corruption error from the new cluster, so that it is not mistaken for corruption in
+/// the source.
 fn of_target(error: WalError) -> WalError {
     match error {
         WalError::Corrupt { file, what, .. } => WalError::Bucket(format!(
@@ -193,7 +195,8 @@ fn of_target(error: WalError) -> WalError {
     }
 }
 
-/// The files of a new shard, which only the copy that has the cluster uploads.
+/// The files of a new shard, with a check before uploads that no other copy has taken over the
+/// target cluster.
 struct Guarded<'a>(ShardDisk<Objects>, &'a Import<'a, MetadataStore>);
 
 impl Guarded<'_> {

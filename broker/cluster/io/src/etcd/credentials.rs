@@ -1,5 +1,5 @@
-//! What a broker needs to trust etcd, and to be trusted by it. Files are read for each connection, so a renewed
-//! certificate or password needs no restart.
+//! TLS certificates and the password for mutual authentication with etcd. The files are read for
+//! each connection, so a renewed certificate or password needs no restart.
 
 use super::messages::AuthenticateRequest;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use vela_config::{Password, Settings};
 #[derive(Debug)]
 pub(super) struct Credentials {
     authorities: Option<String>,
-    /// The files of the certificate and of its key.
+    /// The paths of the client certificate and its private key.
     identity: Option<(String, String)>,
     user: Option<String>,
     password: Password,
@@ -33,7 +33,7 @@ impl Credentials {
         self.user.is_some()
     }
 
-    /// The request for a token, if there is a user.
+    /// Returns the request for an auth token, or `None` if no etcd user is configured.
     pub(super) fn login(&self) -> Result<Option<AuthenticateRequest>, String> {
         let Some(name) = self.user.clone() else {
             return Ok(None);
@@ -86,7 +86,7 @@ impl Credentials {
     }
 }
 
-/// The certificates of a PEM file; there is at least one.
+/// Reads the certificates of a PEM file. Fails if the file contains no certificate.
 fn certificates(setting: &str, path: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     match read {

@@ -1,4 +1,4 @@
-//! One connection to etcd: its token, and single calls of gRPC.
+//! A single connection to etcd, with its auth token and the gRPC calls made on it.
 
 use super::credentials::Credentials;
 use super::messages::Call;
@@ -22,17 +22,20 @@ use tonic_prost::ProstCodec;
 use vela_cluster::store::StoreError;
 use vela_net::{Dialer, Progress};
 
-/// The most bytes of a response, which is the most that etcd sends.
+/// Maximum response size in bytes, equal to the largest response that etcd sends.
 const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
 
-/// When a request is given up.
+/// The timeouts of a request to etcd.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
-    /// The time in which no byte has come. While etcd reads a long request, it sends HTTP/2's window updates.
+    /// Maximum time without receiving any byte. While etcd reads a long request, it sends HTTP/2
+    /// window updates, which count as progress.
     pub(super) silence: Duration,
-    /// The whole time, because the bytes may be those of other requests.
+    /// Maximum total duration. This limit is needed because the received bytes may belong to other
+    /// requests.
     total: Duration,
-    /// The response may be large, so it is not fetched on a second connection while bytes arrive.
+    /// Whether the response may be large. A large response is not requested on a second connection
+    /// while bytes are arriving.
     pub(super) is_large: bool,
 }
 
@@ -43,7 +46,8 @@ impl Limits {
         is_large: false,
     };
 
-    /// For a page of a read, before which etcd counts all the remaining keys.
+    /// The timeouts for one page of a range read. They are longer because etcd first counts all
+    /// remaining keys.
     pub(super) const PAGE: Self = Self {
         silence: Duration::from_secs(10),
         total: Duration::from_secs(300),
@@ -72,7 +76,8 @@ impl Limits {
     }
 }
 
-/// Lets tonic use a connection of hyper. Its own channel would reconnect and queue requests unseen.
+/// Adapts a hyper connection for tonic. Tonic's own channel would reconnect and queue requests
+/// without the caller noticing.
 #[derive(Clone, Debug)]
 struct Http2(SendRequest<Body>);
 
@@ -90,7 +95,7 @@ impl tower_service::Service<http::Request<Body>> for Http2 {
     }
 }
 
-/// A connection, with its token if there is a user.
+/// A connection to etcd, with its auth token if a user is configured.
 #[derive(Debug)]
 pub(super) struct Link {
     http: Http2,
@@ -145,12 +150,14 @@ impl Link {
         &self.progress
     }
 
-    /// Whether it takes new requests. Those that are under way go on either way.
+    /// Returns whether the connection accepts new requests. In-flight requests continue in either
+    /// case.
     pub(super) fn is_usable(&self) -> bool {
         !self.has_failed.load(Ordering::Relaxed) && !self.http.0.is_closed()
     }
 
-    /// Makes a call. It is repeated only if etcd has rejected its token, and so has not carried it out.
+    /// Makes a gRPC call. The call is retried only if etcd rejected the auth token, and therefore
+    /// did not execute the call.
     pub(super) async fn ask<C: Call + Clone>(
         &self,
         call: C,
@@ -168,7 +175,8 @@ impl Link {
         outcome.map_err(|status| self.failure(&status))
     }
 
-    /// What a status means for the caller. Unless etcd has refused the request, the connection is given up.
+    /// Converts a gRPC status into a [`StoreError`]. Marks the connection as failed, unless etcd
+    /// itself rejected the request.
     pub(super) fn failure(&self, status: &Status) -> StoreError {
         let error = meaning(&self.origin, status);
         if matches!(error, StoreError::Unavailable(_)) {
@@ -177,8 +185,9 @@ impl Link {
         error
     }
 
-    /// Sends one request of a stream, which stays open until the sender of `end` is dropped. To drop the responses is
-    /// not enough: hyper keeps the stream, and so its connection, for as long as the requests go on.
+    /// Opens a stream and sends one request on it. The stream stays open until the sender of `end`
+    /// is dropped. Dropping the responses is not enough: hyper keeps the stream, and thus the
+    /// connection, open until the request side ends.
     pub(super) async fn open<C: Call>(
         &self,
         call: C,
@@ -213,7 +222,8 @@ impl Link {
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
-        // A member without a leader then fails the request at once, and ends its streams.
+        // With this header, an etcd member without a leader fails the request immediately and
+        // closes its streams.
         metadata.insert("hasleader", AsciiMetadataValue::from_static("true"));
         if let Some(token) = &*self.token() {
             metadata.insert("token", token.clone());
@@ -260,7 +270,7 @@ fn meaning(origin: &http::Uri, status: &Status) -> StoreError {
         Code::ResourceExhausted => !message.ends_with("too many requests"),
         _ => false,
     };
-    // A status with a source was made here, of an error of the connection.
+    // A status that has a source was created locally from a connection error, not sent by etcd.
     if is_refusal && status.source().is_none() && !is_stale_token(message) {
         return StoreError::Refused(message.to_owned());
     }
@@ -276,7 +286,7 @@ async fn handshake(
         .await
         .map_err(|error| unavailable(&error))?;
     tokio::spawn(async {
-        // The calls that were under way fail with the same error.
+        // The in-flight calls fail with the same error.
         if let Err(error) = connection.await {
             tracing::debug!("a connection to etcd has ended: {}", causes(&error));
         }
@@ -284,14 +294,16 @@ async fn handshake(
     Ok(Http2(sender))
 }
 
-/// Whether a token has expired, or is older than a change of users or roles.
+/// Returns whether `message` says that the auth token has expired or predates a change of users or
+/// roles.
 fn is_stale_token(message: &str) -> bool {
     message.ends_with("invalid auth token")
         || message.contains("revision in header is old")
         || message.ends_with("revision of auth store is old")
 }
 
-/// Whether a new token may help. A request has none if it was made before authentication was enabled.
+/// Returns whether a new auth token may fix the error. A request has no token if it was made before
+/// authentication was enabled.
 fn needs_token(message: &str) -> bool {
     is_stale_token(message) || message.ends_with("user name is empty")
 }
@@ -300,7 +312,7 @@ fn unavailable(error: &(dyn Error + 'static)) -> Status {
     Status::unavailable(causes(error))
 }
 
-/// An error and its causes on one line.
+/// Formats an error and its causes on one line.
 fn causes(error: &(dyn Error + 'static)) -> String {
     let chain = std::iter::successors(Some(error), |error| (*error).source());
     let texts: Vec<String> = chain.map(ToString::to_string).collect();

@@ -1,7 +1,8 @@
-//! Which member of etcd gets a request, and on which connection.
+//! Selects the etcd member and the connection for each request.
 //!
-//! A request that may be repeated is never given up for another attempt: they run side by side, and the first answer
-//! counts. So a silent connection costs little time, and a slow one still gets through.
+//! Idempotent requests are hedged: a new attempt runs concurrently with the earlier ones, and the
+//! first response wins. A dead connection therefore costs little time, and a slow connection can
+//! still succeed.
 
 use super::credentials::Credentials;
 use super::link::{Limits, Link};
@@ -17,20 +18,22 @@ use tokio::time::{Instant, timeout};
 use vela_cluster::store::StoreError;
 use vela_net::Dialer;
 
-/// Without an answer after this time, a request also goes to the next member, and on a new connection.
+/// If no response has arrived after this time, the request is also sent to the next member and on a
+/// new connection.
 const PATIENCE: Duration = Duration::from_millis(400);
 
-/// A slow member gets twice the time of its last answer before a new connection is made, and at most this.
+/// Upper bound for the hedging delay. A slow member gets twice its last response time before a new
+/// connection is opened.
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
 
-/// A response, and the connection that it came on.
+/// A response, and the connection on which it arrived.
 type Answer<C> = Result<(<C as Call>::Response, Arc<Link>), StoreError>;
 
-/// All members, each with a connection at most that takes new requests.
+/// All etcd members. Each member has at most one connection that accepts new requests.
 #[derive(Debug)]
 pub(super) struct Members {
     all: Vec<Member>,
-    /// The member to ask first: the last one that has answered.
+    /// The index of the member to try first, which is the last member that responded.
     preferred: AtomicUsize,
 }
 
@@ -51,7 +54,8 @@ impl Members {
         }
     }
 
-    /// Asks one member after the other until one answers or refuses.
+    /// Sends the request to one member after another until a member responds or rejects the
+    /// request.
     pub(super) async fn ask<C: Call + Clone>(&self, call: C, limits: Limits) -> Answer<C> {
         let first = self.preferred.load(Ordering::Relaxed);
         let all = self.all.iter().enumerate().cycle();
@@ -74,7 +78,7 @@ impl Members {
         }
     }
 
-    /// Asks all members at once.
+    /// Sends the request to all members concurrently.
     pub(super) fn ask_each<C: Call + Clone>(
         &self,
         call: C,
@@ -87,12 +91,13 @@ impl Members {
     }
 }
 
-/// One URL. If its name stands for several servers, each new connection goes to the next one.
+/// One etcd endpoint URL. If its host name resolves to several servers, new connections rotate
+/// through them.
 #[derive(Debug)]
 struct Member {
     origin: Uri,
     credentials: Arc<Credentials>,
-    /// Held while a connection is made, so that requests share it.
+    /// Locked while connecting, so that concurrent requests share the new connection.
     dialer: tokio::sync::Mutex<Dialer>,
     state: Mutex<State>,
 }
@@ -100,7 +105,7 @@ struct Member {
 #[derive(Debug, Default)]
 struct State {
     link: Option<Arc<Link>>,
-    /// How long the last answer took.
+    /// The latency of the last response.
     round_trip: Duration,
 }
 
@@ -109,7 +114,8 @@ impl Member {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Asks on the current connection, and on a second one if that fails or takes long.
+    /// Sends the request on the current connection, and also on a second connection if the first
+    /// attempt fails or is slow.
     async fn ask<C: Call + Clone>(&self, call: C, limits: Limits) -> Answer<C> {
         let link = self.link(None, limits).await?;
         let mut first = pin!(self.ask_on(Arc::clone(&link), call.clone(), limits));
@@ -139,7 +145,8 @@ impl Member {
         Ok((response, link))
     }
 
-    /// The current connection, or a new one if that is broken or is `except`.
+    /// Returns the current connection, or opens a new connection if the current one is broken or is
+    /// `except`.
     async fn link(
         &self,
         except: Option<&Arc<Link>>,

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message;
 
-/// A request, with its method and its response.
+/// An etcd gRPC request, with its method path and response type.
 pub(super) trait Call: Message + 'static {
     const PATH: &'static str;
     type Response: Message + Default + 'static;
@@ -42,7 +42,8 @@ pub(super) struct KeyValue {
     pub key: Bytes,
     #[prost(uint64, tag = "3")]
     pub mod_revision: u64,
-    /// A copy: a slice would keep the whole response in memory for as long as the value lives.
+    /// Decoded as a copy, because a slice would keep the whole response in memory for as long as
+    /// the value lives.
     #[prost(bytes = "vec", tag = "5")]
     pub value: Vec<u8>,
 }
@@ -106,7 +107,7 @@ pub(super) struct DeleteRangeRequest {
     pub key: Bytes,
 }
 
-/// Exactly one field is set.
+/// One operation of a transaction. Exactly one field is set.
 #[derive(Clone, Message)]
 pub(super) struct RequestOp {
     #[prost(message, optional, tag = "2")]
@@ -186,7 +187,7 @@ pub(super) struct LeaseRevokeRequest {
     pub id: i64,
 }
 
-/// `LeaseGrantResponse` and `LeaseKeepAliveResponse`.
+/// Decodes both `LeaseGrantResponse` and `LeaseKeepAliveResponse`.
 #[derive(Clone, Message)]
 pub(super) struct LeaseResponse {
     #[prost(int64, tag = "2")]

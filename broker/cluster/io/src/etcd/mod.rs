@@ -1,6 +1,7 @@
-//! The client of etcd: its requests, and how keys map to those of the cluster.
+//! The etcd client: its requests, and the mapping between the cluster's keys and etcd's keys.
 //!
-//! The crate `etcd-client` needs `protoc` to build, and spreads requests over all members whether they answer or not.
+//! The `etcd-client` crate is not used because it needs `protoc` to build, and spreads requests
+//! over all members even if some are unresponsive.
 
 mod credentials;
 mod link;
@@ -30,32 +31,39 @@ use vela_cluster::store::{
 };
 use vela_config::Settings;
 
-/// A watch probes its connection this often. It ends after a silence of this time and two round trips.
+/// Interval at which a watch probes its connection. The watch fails if nothing is received for this
+/// time plus two round trips.
 const WATCH_PROBE: Duration = Duration::from_secs(1);
 
-/// Keys in the first page of a read. The rest comes in further pages.
+/// Number of keys in the first page of a range read. The remaining keys are fetched in further
+/// pages.
 const FIRST_PAGE_KEYS: u64 = 128;
 
-/// Keys in any page. etcd counts all the remaining keys for each page, so small pages make a long read slow.
+/// Maximum number of keys in a page. etcd counts all remaining keys for each page, so small pages
+/// make a long read slow.
 const PAGE_KEYS_MAX: u64 = 16384;
 
-/// The bytes that a page should have, judged by the page before it.
+/// Target size of a page in bytes. The number of keys to request is estimated from the previous
+/// page.
 const PAGE_BYTES: u64 = 4 << 20;
 
-/// The etcd of a cluster. It connects when it is first used, which must be in a runtime of tokio.
+/// A client for a cluster's etcd. It connects on first use, which must happen within a Tokio
+/// runtime.
 #[derive(Debug)]
 pub struct EtcdClient {
     members: Members,
-    /// The same with connections of their own, so that no renewal waits behind a large request or response.
+    /// The same members with separate connections, so that a lease renewal never waits behind a
+    /// large request or response.
     for_leases: Members,
     prefix: String,
 }
 
 impl EtcdClient {
-    /// A client for the cluster that the settings name.
+    /// Creates a client for the cluster that the settings name.
     ///
     /// # Errors
-    /// A text for the operator if they name none, or if a certificate, key or password cannot be read.
+    /// Returns a message for the operator if the settings name no cluster, or if a certificate, key
+    /// or password cannot be read.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         let cluster = settings.cluster()?;
         let cluster = cluster.ok_or("a cluster needs storageUrl and metadataStoreUrl=etcd:...")?;
@@ -80,7 +88,8 @@ impl EtcdClient {
         })
     }
 
-    /// Whether a version of etcd revokes leases that were renewed, when the disk of its leader stalls (etcd issue 15247).
+    /// Returns whether this etcd version has the bug that revokes renewed leases when the leader's
+    /// disk stalls (etcd issue 15247).
     pub fn revokes_good_leases(version: &str) -> bool {
         let numbers = version
             .split(['.', '-', '+'])
@@ -91,7 +100,7 @@ impl EtcdClient {
         )
     }
 
-    /// Warns of each member that has such a version.
+    /// Logs a warning for each etcd member whose version can revoke renewed leases.
     pub(crate) async fn check_versions(self) {
         let mut answers = self.members.ask_each(StatusRequest {}, Limits::USUAL);
         while let Some(answer) = answers.next().await {
@@ -107,7 +116,8 @@ impl EtcdClient {
         }
     }
 
-    /// A read that a member answers by itself, if it has a leader and the token is valid.
+    /// Returns a health-check read, which a member serves locally if it has a leader and the auth
+    /// token is valid.
     fn probe(&self) -> RangeRequest {
         RangeRequest {
             key: self.key(""),
@@ -116,9 +126,10 @@ impl EtcdClient {
         }
     }
 
-    /// Returns when a connection fails a probe. That its member answers on another one says nothing about it.
+    /// Probes `link` periodically and returns the first error. Only this connection is probed,
+    /// because a response on another connection says nothing about its health.
     async fn outage(&self, link: &Link, mut round_trip: Duration) -> StoreError {
-        // The answer may come behind many events.
+        // Use the long timeouts, because the response may be queued behind many watch events.
         let mut limits = Limits::PAGE;
         loop {
             sleep(WATCH_PROBE).await;
@@ -131,7 +142,8 @@ impl EtcdClient {
         }
     }
 
-    /// Passes on the events of a watch. Without an error of gRPC, etcd has cancelled the watch.
+    /// Passes the events of a watch to `apply`. Returns `Ok` with the reason if etcd cancels the
+    /// watch, and `Err` for a gRPC error.
     async fn follow(
         &self,
         link: &Link,
@@ -141,7 +153,7 @@ impl EtcdClient {
         let create_request = WatchCreateRequest {
             key: self.key(""),
             range_end: self.end_of(""),
-            // For etcd, 0 is "from now on".
+            // etcd interprets revision 0 as "from now on".
             start_revision: from.max(1),
         };
         let (_open, end) = tokio::sync::oneshot::channel();
@@ -152,7 +164,8 @@ impl EtcdClient {
             }
             if response.canceled {
                 let reason = response.cancel_reason;
-                // etcd gives this reason for an expired token too, but the probe has just shown that it is valid.
+                // etcd also gives this reason for an expired token, but the probe has just shown
+                // that the token is valid.
                 return match reason.ends_with("permission denied") {
                     true => Ok(StoreError::Refused(reason)),
                     false => Err(Status::unavailable(reason)),
@@ -171,7 +184,8 @@ impl EtcdClient {
         format!("{}{key}", self.prefix).into()
     }
 
-    /// The first key after all that begin with `prefix`. UTF-8 has no byte 0xff.
+    /// Returns the exclusive end of the key range for `prefix`. The byte 0xff never occurs in
+    /// UTF-8.
     fn end_of(&self, prefix: &str) -> Bytes {
         [&self.key(prefix)[..], &[0xff]].concat().into()
     }
@@ -259,7 +273,8 @@ impl CoordinationStore for EtcdClient {
             compare: checks.iter().map(|check| self.compare(check)).collect(),
             success: ops.iter().map(|op| self.operation(op)).collect(),
         };
-        // A transaction is sent only once, so it goes to a member that has just answered.
+        // A transaction cannot be retried, so send it to a member that has just responded to a
+        // probe.
         let (_, link) = self.members.ask(self.probe(), Limits::USUAL).await?;
         let response = link.ask(request, Limits::USUAL).await?;
         Ok(response.succeeded.then_some(response.header.revision))

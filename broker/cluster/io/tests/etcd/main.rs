@@ -1,4 +1,5 @@
-//! The client against a real etcd. `scripts/test etcd` provides `etcd` and `etcdctl`, and runs these tests.
+//! Tests the etcd client against a real etcd. `scripts/test etcd` provides `etcd` and `etcdctl`,
+//! and runs these tests.
 
 #![allow(
     clippy::unwrap_used,
@@ -37,7 +38,7 @@ async fn write(client: &EtcdClient, ops: &[Op]) -> u64 {
     client.commit(&[], ops).await.unwrap().unwrap()
 }
 
-/// The first so many changes from a revision on.
+/// Returns the first `count` changes that a watch reports from revision `from` on.
 async fn watched(client: &EtcdClient, from: u64, count: usize) -> Vec<Entry> {
     let (sender, mut receiver) = mpsc::unbounded_channel();
     let mut apply = |entries| sender.send(entries).unwrap();
@@ -250,7 +251,8 @@ async fn a_user_logs_in_again_when_the_token_has_expired() {
     }
     let lease = client.grant(60).await.unwrap();
     write(&client, &[Op::Put("b".into(), Bytes::new(), Some(lease))]).await;
-    // Each use prolongs a token, so its end cannot be awaited.
+    // Each use extends the token's lifetime, so the test must sleep instead of polling for the
+    // expiry.
     sleep(Duration::from_secs(3)).await;
     let revision = write(&client, &[put("a", "1")]).await;
     let change = watched(&client, revision, 1).await;

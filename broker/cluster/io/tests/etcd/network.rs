@@ -1,4 +1,4 @@
-//! The client on a network that is slow, or that forgets connections without a word.
+//! Tests the etcd client on a network that is slow or silently drops connections.
 
 use super::{LIMIT, Servers, entry, put, watched, write};
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use vela_cluster_io::EtcdClient;
 
 #[derive(Default)]
 struct Relay {
-    /// Connections of an earlier generation pass nothing on.
+    /// Incrementing this counter makes all existing connections stop forwarding data.
     generation: AtomicU64,
-    /// The time for each 4 KiB.
+    /// The delay per 4 KiB of forwarded data, in milliseconds.
     pause_ms: AtomicU64,
 }
 
@@ -77,7 +77,8 @@ async fn silent_connections_fail_no_request_and_end_their_watch() {
     let change = watched(&client, revision, 1).await;
     assert_eq!(change, [entry("a", Some("2"), revision)]);
     drop(client);
-    // Each direction of an open connection holds the relay, beside this test and the listener.
+    // Each direction of an open connection holds a reference to the relay. The other two references
+    // belong to this test and the listener.
     let closed = async {
         while Arc::strong_count(&relay) > 2 {
             sleep(Duration::from_millis(20)).await;
@@ -88,7 +89,7 @@ async fn silent_connections_fail_no_request_and_end_their_watch() {
         .expect("a connection stays open");
 }
 
-/// The write and the event each take longer than a connection may be silent.
+/// Transferring the write and the watch event each takes longer than the connection's idle timeout.
 #[tokio::test]
 #[ignore = "needs etcd"]
 async fn a_slow_link_fails_no_write_and_ends_no_watch() {

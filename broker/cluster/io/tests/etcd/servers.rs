@@ -1,4 +1,4 @@
-//! Members of a real etcd on loopback, and certificates for them.
+//! Starts real etcd members on loopback, and generates certificates for them.
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
@@ -37,8 +37,9 @@ pub(crate) fn write_certificates(folder: &Path) {
     }
 }
 
-/// The ports from 32,000 to 32,699 are this suite's: by default the kernel gives none of them out before etcd listens.
-/// An abstract socket with the port's number keeps other tests off it until this process ends.
+/// Returns a free address. This suite uses ports 32,000 to 32,699, which are outside the kernel's
+/// default ephemeral range. An abstract socket named after the port reserves it against other tests
+/// until this process exits.
 fn free_address() -> SocketAddr {
     let reserve = |port: u16| {
         let name = unix::SocketAddr::from_abstract_name(format!("vela-test-port-{port}")).unwrap();
@@ -50,7 +51,8 @@ fn free_address() -> SocketAddr {
 }
 
 impl Servers {
-    /// Returns when all members serve. They run in a folder that has the files of [`write_certificates`].
+    /// Starts the etcd members and waits until all are serving. Their working directory contains
+    /// the files of [`write_certificates`].
     pub(crate) fn start(members: usize, scheme: &str, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         write_certificates(folder.path());
@@ -101,7 +103,7 @@ impl Servers {
         }
     }
 
-    /// The output of `etcdctl`.
+    /// Runs `etcdctl` and returns its output.
     pub(crate) fn control(&self, arguments: &str) -> String {
         self.try_control(arguments).unwrap()
     }
@@ -140,7 +142,7 @@ impl Servers {
         self.try_client(values).unwrap()
     }
 
-    /// A client that names these members, in this order.
+    /// Returns a client whose endpoints are these members, in this order.
     pub(crate) fn client_of(&self, members: &[usize]) -> EtcdClient {
         let urls: Vec<&str> = members.iter().map(|n| self.urls[*n].as_str()).collect();
         self.client(&[("metadataStoreUrl", &format!("etcd:{}", urls.join(",")))])

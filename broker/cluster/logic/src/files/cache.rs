@@ -18,19 +18,21 @@ use crate::tasks::Limit;
 
 /// Bytes of a file that are fetched and cached together.
 pub(super) const CHUNK_BYTES: u64 = 512 << 10;
-/// Chunks that one thread fetches at once; further reads wait.
+/// Maximum number of chunks that one thread fetches concurrently. Further reads wait.
 const FETCHES_MAX: usize = 32;
-/// Chunks that a reader in order is read ahead, at most; and no more than a quarter of the cache.
+/// Maximum number of chunks to read ahead for a sequential reader. Read-ahead is also limited to a
+/// quarter of the cache.
 const AHEAD_MAX: usize = 24;
 
-/// What a reader wants of the files that it reads.
+/// Whether a reader needs the entries of all topics in a file or of only one topic.
 #[derive(Copy, Clone, Debug)]
 pub(super) enum Interest {
     All,
     OneTopic,
 }
 
-/// A chunk of a file, or some of its frames. It may end after the file.
+/// A cacheable byte range of a file: a whole chunk or some of its checksum frames. The range may
+/// extend past the end of the file.
 #[derive(Copy, Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 struct Chunk {
     shard: u32,
@@ -50,7 +52,7 @@ impl Chunk {
     }
 }
 
-/// The number by which a file's readers in order are known.
+/// Returns the id under which sequential reads of `file` are tracked for read-ahead.
 fn stream_id(file: File) -> Option<u64> {
     match file {
         File::Segment(first, _) => Some(FileId::segment(first).0),
@@ -61,7 +63,7 @@ fn stream_id(file: File) -> Option<u64> {
 
 pub(super) struct Cache {
     chunks: Rc<ReadCache<Chunk, Memory<Chunk>>>,
-    /// Chunks that may be fetched before anybody asks for them.
+    /// Maximum number of chunks to prefetch.
     ahead_max: usize,
     fetches: Limit,
 }
@@ -77,7 +79,8 @@ impl Cache {
         }
     }
 
-    /// Notes a read up to chunk `last`. Returns the number of chunks that are worth fetching, with its own.
+    /// Records a read that ends in chunk `last`. Returns the number of chunks to prefetch,
+    /// including the chunks of the read itself.
     fn note(
         &self,
         (shard, file, first): (u32, File, u64),
@@ -90,14 +93,14 @@ impl Cache {
         let starts = first * CHUNK_BYTES..last * CHUNK_BYTES;
         let ahead = self.chunks.streams().note(shard, id, None, starts);
         match last - first + ahead.div_ceil(CHUNK_BYTES) {
-            // Most segments are too short to show that their reader goes on.
+            // Most segments are too short to detect sequential reading, so assume it.
             _ if first == 0 && has_following => self.ahead_max,
             0 => 0,
             further => self.ahead_max.min(1 + further as usize),
         }
     }
 
-    /// [`Self::note`] for a read of one topic.
+    /// Like [`Self::note`], for a read of a single topic.
     fn note_selective(
         &self,
         (shard, file, size): (u32, File, u64),
@@ -116,7 +119,8 @@ impl Cache {
         }
     }
 
-    /// A chunk of a file with `size` bytes, or only its frames within a range of that file.
+    /// Decides whether to fetch the `whole` chunk or only its checksum frames that overlap `range`.
+    /// `size` is the file size in bytes.
     fn choose(&self, whole: Chunk, size: u64, range: Range<u64>) -> Chunk {
         let end = size.min(whole.start + whole.len);
         let (from, to) = (range.start.max(whole.start), range.end.min(end));
@@ -155,8 +159,9 @@ impl<B: Bucket + 'static> Files<B> {
         }
     }
 
-    /// `len` bytes at `offset` of a file that has `size` bytes; fewer at its end. If the file is being read in order,
-    /// its next chunks are fetched too, and then those of the `following` segments.
+    /// Reads `len` bytes at `offset` from a file of `size` bytes, or fewer at the end of the file.
+    /// For sequential reads, also prefetches the file's next chunks and then the chunks of the
+    /// `following` segments.
     pub(super) async fn read(
         self: &Rc<Self>,
         (shard, file, size): (u32, File, u64),
@@ -193,7 +198,8 @@ impl<B: Bucket + 'static> Files<B> {
         let mut content = Vec::new();
         while let Some((chunk, bytes)) = parts.try_next().await? {
             let within = |at: u64| (at.saturating_sub(chunk.start) as usize).min(bytes.len());
-            // A copy, so that what the engine keeps does not keep whole chunks.
+            // Copy the bytes, so that data retained by the engine does not keep whole chunks in
+            // memory.
             content.reserve_exact((end - offset) as usize - content.len());
             content.extend_from_slice(&bytes.slice(within(offset)..within(end)));
             if (bytes.len() as u64) < chunk.len {

@@ -1,4 +1,5 @@
-//! One shard's files as sorts, merges, queries and reads of blocks see them.
+//! The `Disk` implementation through which sorts, merges, queries and block reads access one
+//! shard's files in the bucket.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -21,31 +22,32 @@ use super::remains::{Remains, is_known};
 use super::{Files, PART_BYTES, damage, log_error, packed_len, unpack};
 use crate::format::{File, SegmentRef};
 
-/// Bytes that are read at once in the search for a block's header, at most.
+/// Maximum number of bytes read at a time while searching for a block header.
 const SEARCH_BYTES: usize = 64 << 10;
 
-/// See the module.
+/// Gives sorts, merges, queries and block reads access to one shard's files in the bucket.
 pub struct ShardDisk<B> {
     files: Rc<Files<B>>,
     shard: u32,
-    /// Oldest first.
+    /// The shard's segments, oldest first.
     segments: Arc<Vec<SegmentRef>>,
-    /// The sizes of the tables' files that can be read.
+    /// The size in bytes of each readable table file.
     sizes: Arc<BTreeMap<FileId, u64>>,
-    /// The files that are being written: how many bytes are uploaded, and the others.
+    /// The files being written, each with the number of bytes already uploaded and the bytes still
+    /// buffered.
     writing: RefCell<BTreeMap<FileId, (u64, Vec<u8>)>>,
     limits: JobLimits,
     interest: Interest,
-    /// Microseconds by which the job is ahead of its rate.
+    /// Microseconds by which the job is ahead of its rate limit.
     ahead_us: Cell<u64>,
-    /// The shard has left this broker, so a job is of no use.
+    /// Set when the shard has left this broker, which makes a running job useless.
     pub(crate) abandoned: Arc<AtomicBool>,
-    /// `None` if damage fails a read.
+    /// The state for salvaging damaged objects, or `None` if damage makes a read fail.
     remains: Option<Remains>,
 }
 
 impl<B: Bucket + 'static> ShardDisk<B> {
-    /// For a shard with these segments, and with these sizes of its tables' files.
+    /// Creates the accessor for a shard, given its segments and the sizes of its table files.
     pub fn new(
         files: Rc<Files<B>>,
         shard: u32,
@@ -66,14 +68,14 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         }
     }
 
-    /// Has reads give what is left of damaged segments and data files. An index must still be intact: the page of another
-    /// shard's would match its own checksum.
+    /// Makes reads return the salvageable bytes of damaged segments and data files. Index files
+    /// must still be intact, because a page from another shard's index would pass its own checksum.
     pub(crate) fn salvaging(mut self) -> Self {
         self.remains = Some(Remains::default());
         self
     }
 
-    /// One of its segments, to be searched for intact records.
+    /// Returns a scanner that searches one of the shard's segments for intact records.
     pub(super) fn segment(&self, segment: &SegmentRef) -> LiveSegment<'_, Self> {
         let span = |it: &SegmentRef| Span::packed(it.first, it.last, it.bytes);
         let index = self.segments.partition_point(|it| it.first < segment.first);
@@ -81,15 +83,16 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         LiveSegment::new(self, span(segment), around.map(span))
     }
 
-    /// The files of a table other than segments, each with its size.
+    /// Returns a table's files other than segments, each with its size.
     pub fn sizes_of(table: &Table) -> impl Iterator<Item = (FileId, u64)> {
         table.sizes()
     }
 
-    /// A committed block that is in a segment.
+    /// Reads a committed block from the shard's segments.
     ///
     /// # Errors
-    /// `Trimmed` if no segment has it; otherwise those of the bucket, and `Corrupt`.
+    /// Returns `Trimmed` if no segment contains the block, `Corrupt` if the block is damaged, or
+    /// the error of a bucket request.
     pub async fn block(&self, seq: u64) -> Result<Block, WalError> {
         let index = self.segments.partition_point(|it| it.last < seq);
         let segment = self.segments.get(index).filter(|it| it.first <= seq);
@@ -136,7 +139,7 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         }
     }
 
-    /// Does background work. A job that fails deletes what it has written.
+    /// Runs a background job or read. A failed job deletes the files that it has written.
     pub(crate) async fn run(mut self, work: Work, output: Output) -> Done {
         match &work {
             Work::Job(_, limits) => self.limits = limits.clone(),
@@ -175,7 +178,8 @@ impl<B: Bucket + 'static> ShardDisk<B> {
         }
     }
 
-    /// Uploads the next part of a file, if at least so many bytes wait.
+    /// Uploads the next part of a file if at least `least` bytes are buffered. Returns whether a
+    /// part was uploaded.
     async fn put_part(&self, file: FileId, least: usize) -> Result<bool, WalError> {
         let part = self
             .writing

@@ -16,19 +16,20 @@ use vela_object_store::Bucket;
 use super::{Files, ShardDisk, damage, packed_len};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
 
-/// Segments that one recovery downloads at once.
+/// Number of segments that one shard recovery downloads concurrently.
 const SEGMENTS_AHEAD: usize = 4;
 
-/// A shard as of the last block of its manifest.
+/// The recovered state of a shard, as of the last block in its manifest.
 #[derive(Debug)]
 pub struct Recovered {
-    /// Its topics and tables.
+    /// The shard's topics and tables.
     pub state: ShardState,
-    /// All its segments, oldest first.
+    /// All segments of the shard, oldest first.
     pub segments: Vec<SegmentRef>,
 }
 
-/// Bytes that the recovery of a shard has downloaded and not replayed yet, at most.
+/// Returns an upper bound on the bytes that a shard's recovery holds downloaded but not yet
+/// replayed.
 pub(crate) fn load_bytes(manifest: &Manifest) -> u64 {
     let sizes = manifest.segments.iter().map(|it| it.bytes);
     let ahead = SEGMENTS_AHEAD as u64 * sizes.clone().max().unwrap_or(0);
@@ -37,12 +38,12 @@ pub(crate) fn load_bytes(manifest: &Manifest) -> u64 {
         .max(manifest.checkpoint.map_or(0, |it| it.bytes))
 }
 
-/// The bytes of a block without its padding.
+/// Returns the bytes of a block without its padding.
 pub fn packed(block: &Block) -> Bytes {
     block.bytes().slice(..packed_len(block.header()))
 }
 
-/// The verified block whose packed bytes these are.
+/// Parses and verifies a block from its bytes without padding. The inverse of [`packed`].
 pub(crate) fn unpack(packed: &[u8]) -> Result<Block, BlockError> {
     let mut bytes = Vec::with_capacity(padded(packed.len()));
     bytes.extend_from_slice(packed);
@@ -54,10 +55,11 @@ pub(crate) fn unpack(packed: &[u8]) -> Result<Block, BlockError> {
 }
 
 impl<B: Bucket + 'static> Files<B> {
-    /// Reads the checkpoint of a manifest, and replays the blocks after it. It reads no catalog.
+    /// Reads the checkpoint of a manifest, and replays the blocks after it. Does not read any
+    /// catalog file.
     ///
     /// # Errors
-    /// The bucket does not answer, or something is damaged or missing.
+    /// Fails if the bucket is unavailable, or if an object is damaged or missing.
     pub async fn recover(&self, manifest: &Manifest) -> Result<Recovered, RecoverError> {
         self.replay_all(manifest, Packing::NONE, async |_, _, _, error| {
             Err(error.into())
@@ -65,8 +67,8 @@ impl<B: Bucket + 'static> Files<B> {
         .await
     }
 
-    /// [`Self::recover`] for an owner: it packs topics, reads the directories of the catalogs, and goes on if
-    /// only the data of entries is damaged.
+    /// Like [`Self::recover`], but for the shard's new owner: also packs idle topics, reads the
+    /// directories of the catalog files, and tolerates damage that affects only entry data.
     pub(crate) async fn load(
         self: &Rc<Self>,
         manifest: &Manifest,
@@ -105,7 +107,8 @@ impl<B: Bucket + 'static> Files<B> {
         Ok(found)
     }
 
-    /// A segment that is damaged or absent is left to `salvage`.
+    /// Replays the checkpoint and the segments of `manifest`. Calls `salvage` for each damaged or
+    /// missing segment.
     async fn replay_all(
         &self,
         manifest: &Manifest,

@@ -1,7 +1,7 @@
-//! The files of shards in the bucket: writing, reading through a cache, deleting.
+//! The shards' files in the bucket: writing, reading through a cache, and deleting.
 //!
-//! This work takes CPU, which would delay the journal and the lease. So a node sends it down a [`Lane`] to the [`Files`]
-//! of another thread.
+//! This work is CPU-heavy and would delay journal writes and lease renewals. The cluster node
+//! therefore sends it through a channel ([`Lane`]) to the [`Files`] of another thread.
 
 mod cache;
 mod disk;
@@ -38,27 +38,28 @@ use crate::format::{CheckpointRef, File, SegmentRef, StoredCheckpoint};
 use crate::node::note;
 use crate::tasks::Spawner;
 
-/// Bytes of content in a part of a file; the last one has fewer.
+/// Content size in bytes of each part (object) of a file. The last part may be smaller.
 pub const PART_BYTES: u64 = 8 << 20;
-/// Parts of one file that are downloaded at once.
+/// Maximum number of parts of one file that are downloaded concurrently.
 const DOWNLOADS_MAX: usize = 4;
 
 type Task<B> = Box<dyn FnOnce(Rc<Files<B>>) -> LocalBoxFuture<'static, ()> + Send>;
 
-/// The way to the [`Files`] of one or more other threads. Whoever sends work bounds how much is under way.
+/// A channel that sends work to the [`Files`] of one or more other threads. The channel is
+/// unbounded, so senders must limit their in-flight work.
 pub struct Lane<B>(Vec<mpsc::UnboundedSender<Task<B>>>);
 
-/// The end of a [`Lane`], for [`Files::serve`].
+/// The receiving end of a [`Lane`], to be passed to [`Files::serve`].
 pub struct LaneEnd<B>(mpsc::UnboundedReceiver<Task<B>>);
 
 impl<B: 'static> Lane<B> {
-    /// A lane and its end.
+    /// Creates a work channel and its receiving end.
     pub fn new() -> (Self, LaneEnd<B>) {
         let (sender, receiver) = mpsc::unbounded();
         (Self(vec![sender]), LaneEnd(receiver))
     }
 
-    /// Adds the threads of another lane.
+    /// Adds the worker threads of `other` to this channel.
     pub fn widen(&mut self, other: Self) {
         self.0.extend(other.0);
     }
@@ -67,7 +68,8 @@ impl<B: 'static> Lane<B> {
         self.0.len()
     }
 
-    /// Has `work` done on the first thread. It is finished even if this future is dropped.
+    /// Runs `work` on the first worker thread. The work completes even if the returned future is
+    /// dropped.
     pub(crate) fn run<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         work: impl FnOnce(Rc<Files<B>>) -> F + Send + 'static,
@@ -75,7 +77,8 @@ impl<B: 'static> Lane<B> {
         self.run_for(0, work)
     }
 
-    /// The same on the thread whose caches have this shard's files.
+    /// Runs `work` on the worker thread that caches the files of `shard`. The work completes even
+    /// if this future is dropped.
     pub(crate) async fn run_for<T: Send + 'static, F: Future<Output = T> + 'static>(
         &self,
         shard: u32,
@@ -84,9 +87,10 @@ impl<B: 'static> Lane<B> {
         let (reply, outcome) = oneshot::channel();
         let task: Task<B> =
             Box::new(|files| Box::pin(async { drop(reply.send(work(files).await)) }));
-        // By a hash, since a broker may own just every second shard.
+        // Select the thread by hash rather than modulo, because a broker may own exactly every
+        // second shard.
         let index = (shard.wrapping_mul(0x9e37_79b9) as usize * self.0.len()) >> 32;
-        // The other thread ends only with the process.
+        // The worker thread exits only with the process, so a send error can be ignored.
         let _ = self.0.get(index).map(|it| it.unbounded_send(task));
         match outcome.await {
             Ok(output) => output,
@@ -98,7 +102,7 @@ impl<B: 'static> Lane<B> {
 /// One thread's access to the files of all shards.
 pub struct Files<B> {
     pub(crate) bucket: Client<B>,
-    /// Only commands read through it, in place of the cache.
+    /// The reader that CLI commands use instead of the cache to salvage damaged objects.
     pub(crate) salvage: vela_object_store::salvage::Reader,
     cache: Cache,
     pages: PageCache,
@@ -106,12 +110,12 @@ pub struct Files<B> {
     losses: Losses,
     uploads: Uploads,
     tasks: Spawner,
-    /// Why the bucket has failed the last read.
+    /// The error message of the last bucket read, if that read failed.
     read_error: RefCell<Option<String>>,
 }
 
 impl<B: Bucket + 'static> Files<B> {
-    /// With so many bytes of memory for what it has read.
+    /// Creates the file accessor with a read cache of `cache_bytes` bytes.
     pub fn new(bucket: B, cache_bytes: usize) -> Rc<Self> {
         Rc::new(Self {
             bucket: Client(bucket),
@@ -130,7 +134,7 @@ impl<B: Bucket + 'static> Files<B> {
         &self.bucket
     }
 
-    /// Does the work of a lane, until that is dropped.
+    /// Executes the work received on `lane` until the sending side is dropped.
     pub async fn serve(self: Rc<Self>, lane: LaneEnd<B>) {
         let accept = lane
             .0
@@ -148,7 +152,8 @@ impl<B: Bucket + 'static> Files<B> {
         self.bucket.retry(put).await
     }
 
-    /// A range of a part that begins with a frame; less at the end of the part.
+    /// Reads a range of one part (object) of a file. The range must start at a checksum frame, and
+    /// is truncated at the end of the part.
     async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Bytes, Error> {
         let stored = object::stored_len(range.start)..object::stored_len(range.end);
         let get = async || {
@@ -168,7 +173,7 @@ impl<B: Bucket + 'static> Files<B> {
         outcome
     }
 
-    /// The whole of a file that has so many bytes.
+    /// Downloads a whole file of `bytes` bytes.
     async fn download(&self, shard: u32, file: File, bytes: u64) -> Result<Bytes, WalError> {
         let get = async |part| {
             let (name, len) = (
@@ -233,10 +238,10 @@ impl<B: Bucket + 'static> Files<B> {
         .await
     }
 
-    /// Uploads checkpoint `number` of an epoch.
+    /// Uploads a shard's checkpoint, which is identified by `epoch` and `number`.
     ///
     /// # Errors
-    /// That of a request.
+    /// Returns the error of a failed bucket request.
     pub async fn put_checkpoint(
         &self,
         shard: u32,
@@ -261,7 +266,8 @@ impl<B: Bucket + 'static> Files<B> {
         })
     }
 
-    /// Deletes files, each of which has at most so many bytes. What stays is left to the next owner's sweep.
+    /// Deletes files, each given with an upper bound on its size. Objects that cannot be deleted
+    /// are left for the next owner's cleanup (sweep).
     pub(crate) async fn delete(&self, shard: u32, files: &[(File, u64)]) {
         let parts = |&(file, bytes): &(File, u64)| {
             (0..bytes.div_ceil(PART_BYTES)).map(move |part| file.name(shard, part))
@@ -280,7 +286,7 @@ impl<B: Bucket + 'static> Files<B> {
     }
 }
 
-/// The error of a request, as the engine is to see it.
+/// Converts a bucket error into the log error that the engine expects.
 fn log_error(error: Error) -> WalError {
     match error {
         Error::Absent(name) => damage(name, 0, "the bucket has no such object"),
@@ -298,7 +304,7 @@ fn damage(name: String, offset: u64, what: &str) -> WalError {
     }
 }
 
-/// Bytes of a block without its padding.
+/// Returns the length of a block in bytes, without its padding.
 fn packed_len(header: &BlockHeader) -> usize {
     HEADER_LEN + header.payload_len as usize
 }

@@ -1,24 +1,28 @@
-//! Where blocks begin in their segments. A segment has no index, and without a beat it has thousands of blocks.
+//! A cache of the offsets of blocks within their segments. A segment has no index, and contains
+//! thousands of blocks if blocks are not batched on a timer.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use crate::format::SegmentRef;
 
-/// The offset of one in so many blocks is kept.
+/// The offset of every `STRIDE`-th block is cached.
 pub(super) const STRIDE: u64 = 32;
-/// Offsets that one thread keeps. It then begins anew, and walks the headers of a segment once more.
+/// Maximum number of offsets that one thread caches. At this limit the cache is cleared, and the
+/// block headers of a segment are scanned again.
 const OFFSETS_MAX: usize = 16_384;
 
-/// A shard, and the first and the last block of a segment: its name, which never gets a second content.
+/// Identifies a segment by its shard, first block and last block. The content under such a name
+/// never changes.
 type Name = (u32, u64, u64);
 
-/// By segment and block.
+/// Cached byte offsets, keyed by segment and block sequence number.
 #[derive(Default)]
 pub(super) struct Offsets(RefCell<BTreeMap<(Name, u64), u64>>);
 
 impl Offsets {
-    /// The offset of this block or of an earlier one.
+    /// Returns the cached offset of block `seq` or of the nearest earlier block, or 0 if none is
+    /// cached.
     pub(super) fn before(&self, shard: u32, segment: &SegmentRef, seq: u64) -> u64 {
         let (name, known) = ((shard, segment.first, segment.last), self.0.borrow());
         known

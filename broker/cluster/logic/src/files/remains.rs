@@ -1,6 +1,7 @@
-//! What is left of damaged and absent objects, as one read or job of a shard's owner sees it.
+//! Salvages data from damaged and missing objects, for one read or job of a shard's owner.
 //!
-//! Records have their own checksums, so the bytes of a damaged frame are passed on, and lost ones are zeros.
+//! Records have their own checksums, so the bytes of a damaged checksum frame are returned
+//! unchanged, and lost bytes are returned as zeros.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -13,7 +14,7 @@ use super::cache::CHUNK_BYTES;
 use super::{Files, PART_BYTES, log_error};
 use crate::format::File;
 
-/// A chunk, and what is wrong with it.
+/// A chunk of an object, and the damage found while reading it, if any.
 struct Chunk {
     name: String,
     start: u64,
@@ -21,17 +22,18 @@ struct Chunk {
     loss: Option<Error>,
 }
 
-/// See the module. It keeps the last chunk, since no cache does.
+/// A reader that salvages data from damaged objects. It keeps the last chunk, because the read
+/// cache does not store damaged chunks.
 #[derive(Default)]
 pub(super) struct Remains(RefCell<Option<Chunk>>);
 
 impl Remains {
-    /// Whether the last read has found this object absent.
+    /// Returns whether the last read found the object `name` missing.
     pub(super) fn is_absent(&self, name: &str) -> bool {
         matches!(&*self.0.borrow(), Some(Chunk { loss: Some(Error::Absent(it)), .. }) if it == name)
     }
 
-    /// A range within a file of `size` bytes.
+    /// Reads a range of a file of `size` bytes, salvaging damaged data.
     pub(super) async fn read<B: Bucket + 'static>(
         &self,
         files: &Files<B>,
@@ -65,7 +67,7 @@ impl Remains {
     }
 }
 
-/// Whether a range is in an object that was last found damaged or absent.
+/// Returns whether `range` overlaps an object that was damaged or missing when last read.
 pub(super) fn is_known<B>(files: &Files<B>, shard: u32, file: File, range: &Range<u64>) -> bool {
     let mut parts = range.start / PART_BYTES..range.end.div_ceil(PART_BYTES);
     !files.losses.is_empty() && parts.any(|part| files.losses.has(&file.name(shard, part)))

@@ -1,4 +1,5 @@
-//! Which files a shard needs, and how a list of its folder differs from that.
+//! Determines which files a shard needs, and compares them with a listing of the shard's folder in
+//! the bucket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,24 +11,25 @@ use vela_object_store::{Bucket, Error};
 use super::{Files, PART_BYTES};
 use crate::format::{File, Manifest, SegmentRef, shard_folder};
 
-/// A shard as its owner has it at one moment.
+/// A snapshot of the files that a shard's owner needs at one point in time.
 #[derive(Clone, PartialEq)]
 pub(crate) struct Needed {
     pub(crate) manifest: Manifest,
     pub(crate) segments: Arc<Vec<SegmentRef>>,
     pub(crate) sizes: Arc<BTreeMap<FileId, u64>>,
-    /// The tables that running jobs write.
+    /// The ids of the tables that running jobs are writing.
     pub(crate) jobs: Vec<u64>,
 }
 
-/// The objects by which a shard's folder differs from what is expected.
+/// The missing and the orphaned objects in a shard's folder.
 pub(crate) struct Listing {
     pub(crate) missing: BTreeMap<String, File>,
     pub(crate) orphans: BTreeSet<String>,
 }
 
 impl Listing {
-    /// Keeps the newest checkpoint among the orphans. A repair falls back on it if the current one is lost.
+    /// Removes the newest checkpoint from the orphans to delete, because a repair falls back on it
+    /// if the current checkpoint is lost.
     pub(crate) fn spare_a_checkpoint(mut self, shard: u32) -> Self {
         let files = self
             .orphans
@@ -41,7 +43,7 @@ impl Listing {
 }
 
 impl Needed {
-    /// Each file with its size.
+    /// Returns each needed file with its size in bytes.
     pub(crate) fn files(&self) -> impl Iterator<Item = (File, u64)> {
         let segments = self.segments.iter().map(|it| (File::from(*it), it.bytes));
         let tables = self
@@ -51,8 +53,9 @@ impl Needed {
         self.manifest.files().chain(segments).chain(tables)
     }
 
-    /// Whether a file was made before that moment and was not needed then. Later files have higher numbers, and nothing
-    /// is needed again, so this holds however stale the one who sweeps may be.
+    /// Returns whether `file` was created before this snapshot and is not needed by it. Later files
+    /// have higher numbers and an unneeded file is never needed again, so the result is valid even
+    /// if the snapshot is stale.
     pub(crate) fn is_orphan(&self, file: File) -> bool {
         let manifest = &self.manifest;
         match file {
@@ -76,7 +79,8 @@ impl Needed {
     }
 }
 
-/// To be asked before a file is deleted: a manifest's own files stay, and so do those that come after it.
+/// Safety check before deleting a file. Returns false for files that `manifest` references and for
+/// files newer than `manifest`.
 pub(crate) fn may_delete(manifest: &Manifest, file: File) -> bool {
     let is_past = match file {
         File::Segment(_, last) => {
@@ -96,7 +100,8 @@ pub(crate) fn may_delete(manifest: &Manifest, file: File) -> bool {
 }
 
 impl<B: Bucket + 'static> Files<B> {
-    /// Lists a shard's folder. `expected` are files with their sizes.
+    /// Lists a shard's folder and returns the missing and orphaned objects. `expected` yields the
+    /// needed files with their sizes.
     pub(crate) async fn compare(
         &self,
         shard: u32,
@@ -118,7 +123,8 @@ impl<B: Bucket + 'static> Files<B> {
         Ok(Listing { missing, orphans })
     }
 
-    /// Deletes what earlier owners have left behind, in a cluster that has no points.
+    /// Deletes the orphaned files of a shard's previous owners. Used only in a cluster without
+    /// restore points.
     pub(crate) async fn sweep(&self, needed: &Needed) -> Result<(), Error> {
         let shard = needed.manifest.shard;
         let is_orphan = |file| needed.is_orphan(file) && may_delete(&needed.manifest, file);

@@ -1,7 +1,8 @@
-//! How many files one thread uploads at once.
+//! Limits the number of concurrent uploads of one thread.
 //!
-//! A round has all its segments ready together. Where the link or the store is the limit, more uploads only get slower, and so
-//! do the writes of the journal, which receipts wait for.
+//! An upload round has all its segments ready at the same time. If the network or the store is the
+//! bottleneck, more concurrency only slows down each upload, and also the journal writes that send
+//! receipts wait for.
 
 use std::cell::Cell;
 
@@ -9,22 +10,25 @@ use vela_object_store::{Clock, Error};
 
 use crate::tasks::Limit;
 
-/// Segments and parts of other files that are uploaded at once; further ones wait.
+/// Maximum number of segments and file parts that are uploaded concurrently. Further uploads wait.
 const UPLOADS_MAX: usize = 8;
-/// An upload below this size waits only for the store's latency, as those of a take-over under light load do.
+/// Uploads below this size in bytes are bound by latency, not bandwidth. They are typical of a
+/// takeover under light load.
 const TINY_BYTES: u64 = 128 << 10;
-/// So many of them count as one.
+/// This many uploads below `TINY_BYTES` count as one upload towards `UPLOADS_MAX`.
 const TINY_UPLOADS: usize = 4;
-/// A smaller upload takes little from the others.
+/// Uploads of at least this size in bytes count as large. Smaller uploads take little bandwidth
+/// from the others.
 const LARGE_BYTES: u64 = 512 << 10;
-/// No upload that ends within so many milliseconds is slow.
+/// An upload that completes within this many milliseconds never counts as slow.
 const QUICK_MS: u64 = 200;
 
-/// The number of large uploads that the store takes without getting slow.
+/// The adaptive limit on concurrent large uploads: the number that the store handles without
+/// slowing down.
 #[derive(Copy, Clone, Debug)]
 struct Width {
     uploads: usize,
-    /// The best speed since one was last alone.
+    /// The highest upload speed observed since the limit was last 1.
     bytes_per_ms: u64,
 }
 
@@ -55,7 +59,7 @@ impl Width {
     }
 }
 
-/// See the module.
+/// Limits the number of concurrent uploads of one thread.
 #[derive(Default)]
 pub(super) struct Uploads {
     all: Limit,
@@ -64,7 +68,7 @@ pub(super) struct Uploads {
 }
 
 impl Uploads {
-    /// Runs an upload of so many bytes when its turn has come.
+    /// Waits for a free upload slot, and then runs an upload of `bytes` bytes.
     pub(super) async fn run<T>(
         &self,
         clock: &impl Clock,

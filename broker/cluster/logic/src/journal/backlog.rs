@@ -1,4 +1,5 @@
-//! The blocks and manifests that wait for an object, in whichever store.
+//! The queue of blocks and manifests that are waiting to be written to the journal, in the bucket
+//! or in the fast store.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -9,11 +10,12 @@ use prost::Message;
 use crate::format::{JournalObject, Manifest};
 use crate::shard::Shard;
 
-/// Numbers those who wait for the commit of a later object. That object's own number would not do: it may be abandoned.
+/// Issues tickets to tasks that wait for the commit of a future journal object. The object's number
+/// cannot serve as the ticket, because the object may be abandoned.
 #[derive(Default)]
 pub(super) struct Tickets {
     issued: u64,
-    /// The objects under way serve the tickets up to this one.
+    /// The highest ticket that is covered by an in-flight object.
     taken: u64,
     served: u64,
 }
@@ -28,13 +30,14 @@ impl Tickets {
         self.taken < self.issued
     }
 
-    /// The last ticket that an object serves which is built now.
+    /// Assigns all issued tickets to the object being built, and returns the highest ticket.
     pub(super) fn take(&mut self) -> u64 {
         self.taken = self.issued;
         self.taken
     }
 
-    /// An object is committed. Returns whether anybody has waited for it.
+    /// Marks the tickets up to `upto` as served after an object is committed. Returns whether any
+    /// ticket was newly served.
     pub(super) fn serve(&mut self, upto: u64) -> bool {
         let is_new = upto > self.served;
         self.served = self.served.max(upto);
@@ -46,7 +49,7 @@ impl Tickets {
     }
 }
 
-/// What one object has of the shards.
+/// The payload of one journal object: the shards' blocks and manifests.
 #[derive(Default)]
 pub(super) struct Load {
     pub(super) blocks: Vec<(Rc<Shard>, Bytes)>,
@@ -56,8 +59,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// The content of `object` with this load. The blocks become slices of it, which have no padding, so the cores'
-    /// buffers are free again.
+    /// Encodes `object` with this payload. The blocks are replaced by slices of the encoded bytes,
+    /// without padding, which frees the cores' buffers.
     pub(super) fn encode(&mut self, mut object: JournalObject) -> Bytes {
         object.manifests = self.manifests.values().cloned().collect();
         object.blocks = self.blocks.iter().map(|(_, it)| it.clone()).collect();
@@ -74,10 +77,11 @@ impl Load {
 
 #[derive(Default)]
 pub(super) struct Backlog {
-    /// Each shard has a bounded number of blocks uncommitted.
+    /// The queued blocks. The queue is bounded because each shard limits its number of uncommitted
+    /// blocks.
     blocks: VecDeque<(Rc<Shard>, Bytes)>,
     bytes: u64,
-    /// Bytes of all blocks that have ever come.
+    /// The total bytes of all blocks that were ever queued.
     total: u64,
     /// The shards whose manifests go into the next object.
     changed: BTreeSet<u32>,
@@ -91,7 +95,8 @@ impl Backlog {
         self.blocks.push_back((shard, block));
     }
 
-    /// Returns the ticket of the object that will have the manifests of these shards.
+    /// Queues the manifests of `shards`, and returns the ticket of the object that will contain
+    /// them.
     pub(super) fn note_manifests(&mut self, shards: impl IntoIterator<Item = u32>) -> u64 {
         self.changed.extend(shards);
         self.tickets.issue()
@@ -105,9 +110,9 @@ impl Backlog {
         self.total
     }
 
-    /// All manifests that wait, and about so many bytes of blocks.
+    /// Takes all queued manifests and about `most` bytes of blocks.
     pub(super) fn take(&mut self, shards: &BTreeMap<u32, Rc<Shard>>, most: u64) -> Load {
-        // A shard may have been handed over since.
+        // Skip shards that were handed over after their manifests were queued.
         let manifest = |number| Some((number, shards.get(&number)?.manifest()));
         let changed = std::mem::take(&mut self.changed).into_iter();
         let mut load = Load {
@@ -125,7 +130,8 @@ impl Backlog {
         load
     }
 
-    /// Undoes the last [`Self::take`] that is not undone yet.
+    /// Returns a payload from [`Self::take`] to the front of the queue. Payloads must be returned
+    /// newest first.
     pub(super) fn put_back(&mut self, load: Load) {
         self.bytes += load.bytes;
         (load.blocks.into_iter().rev()).for_each(|it| self.blocks.push_front(it));

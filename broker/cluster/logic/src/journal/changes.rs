@@ -1,4 +1,4 @@
-//! The changes of metadata that a broker has seen, on their way into its journal.
+//! Queues the metadata changes that a broker has observed, until they are written to its journal.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,16 +9,17 @@ use crate::format::{MetadataChange, MetadataPart};
 use crate::metadata::KEYS_MAX;
 use crate::replica::{Replica, Stored};
 
-/// It has each key once, and shares the values with the replica.
+/// The metadata changes that are not yet in the journal. Each key appears once, and the values are
+/// shared with the metadata replica.
 #[derive(Default)]
 pub(super) struct Changes {
-    /// The keys that have changed since the last batch began, each with the revision.
+    /// The keys that have changed since the last batch began, each with the revision of its change.
     changed: BTreeMap<String, u64>,
-    /// The next batch has all keys instead.
+    /// Whether the next batch is a full snapshot of all keys instead of only the changed keys.
     wants_all: bool,
-    /// The next part of the last batch, without changes.
+    /// The header for the next part of the current batch. Its list of changes is empty.
     batch: MetadataPart,
-    /// The changes of that batch that are in no object yet.
+    /// The changes of the current batch that are not yet in any journal object.
     rest: VecDeque<MetadataChange>,
 }
 
@@ -39,7 +40,8 @@ impl Changes {
         self.changed.clear();
     }
 
-    /// Has the next batch continue this revision, up to which other objects have all changes.
+    /// Makes the next batch start after `revision`, because other journal objects already contain
+    /// all changes up to that revision.
     pub(super) fn follow(&mut self, revision: u64) {
         if self.rest.is_empty() {
             self.batch.upto = revision;
@@ -61,7 +63,7 @@ impl Changes {
         (self.batch.upto, self.batch.offset) = (replica.revision, 0);
     }
 
-    /// The parts for the next object, with about so many bytes at most.
+    /// Takes the batch parts for the next journal object, up to about `most` bytes.
     pub(super) fn take(&mut self, replica: &Replica, most: u64) -> Vec<MetadataPart> {
         let (mut parts, mut bytes) = (Vec::new(), 0);
         while bytes < most && !self.is_empty() {

@@ -1,8 +1,11 @@
-//! Switches the journal between the bucket and a faster store.
+//! Switches the journal between the bucket and a faster store such as PostgreSQL, where journal
+//! objects are called *rows*.
 //!
-//! The bucket decides. Rows count only after a committed object there has opened the [`Detour`](crate::format::Detour),
-//! and the object that closes it says how many do. Readers fence the bucket first, so a broker that is being taken over
-//! can neither open nor close one. No write of a row is repeated: whatever its outcome, its load goes to the bucket.
+//! The bucket is authoritative. Rows are part of the journal only after a committed bucket object
+//! has opened the [`Detour`](crate::format::Detour), and the object that closes the detour records
+//! how many rows are valid. Readers fence the bucket first, so a broker that is being taken over
+//! can neither open nor close a detour. A failed row write is never retried: whatever its outcome,
+//! its payload is written to the bucket.
 
 use std::cell::RefCell;
 use std::ops::Range;
@@ -27,37 +30,45 @@ use crate::node::{Node, note};
 use crate::tasks::within;
 use crate::{Reason, rounds, upgrade};
 
-/// Bytes of blocks in a row, about. A whole window has to be answered in time.
+/// Approximate size in bytes of the blocks in one row. Small enough that a full window of in-flight
+/// rows completes before the timeout.
 const ROW_BYTES: u64 = 1 << 20;
-/// Time between two test writes, milliseconds.
+/// Interval between test writes to the fast store, in milliseconds.
 const TEST_MS: u64 = 1000;
-/// A test may have to connect, so it is given up only after so many timeouts.
+/// The timeout of a test write, as a multiple of the normal write timeout. It is longer because a
+/// test may have to connect first.
 const TEST_TIMEOUTS: u64 = 10;
-/// After so long without a row an empty one is written, milliseconds. An idle broker must leave a store that is away
-/// too, or its take-over would wait for that.
+/// Idle time in milliseconds after which an empty row is written. Even an idle broker must detect
+/// and leave an unavailable fast store, or a takeover of its journal would wait for that store.
 const IDLE_MS: u64 = 5000;
-/// A round lets those rows go within this time, milliseconds.
+/// Maximum delay in milliseconds until an upload round releases the empty rows of an idle broker.
 const IDLE_ROUND_MS: u64 = 3_600_000;
-/// No row is sent while the bucket has not counted one that was sent so long ago, milliseconds. So a broker that is cut
-/// off together with a former primary confirms no more than this, and the loss of any earlier row is noticed.
+/// No new row is sent while a row older than this many milliseconds is not yet recorded in the
+/// bucket. This bounds what a broker can confirm while it is partitioned together with a former
+/// PostgreSQL primary, and ensures that the loss of any earlier row is detected.
 const UNCOUNTED_MS: u64 = 2000;
-/// The least time between two deletions of rows, milliseconds, unless rounds are shorter.
+/// Minimum interval between row deletions, in milliseconds. A shorter upload round interval takes
+/// precedence.
 const TRIM_MS: u64 = 5000;
-/// How long a broker that stops waits for the deletion of its rows, milliseconds.
+/// How long a stopping broker waits for the deletion of its rows, in milliseconds.
 const LAST_TRIM_MS: u64 = 2000;
 
-/// A faster store for a node's journal, and when to use it. Times are milliseconds.
+/// Configures a faster store for a node's journal, and when to use that store. All times are in
+/// milliseconds.
 #[derive(Clone, Debug)]
 pub struct DetourConfig {
-    /// For [`Bucket::open`]. It is stored and shown, so it has no password.
+    /// The store's URL for [`Bucket::open`]. It contains no password, because it is stored and
+    /// displayed.
     pub url: String,
-    /// As [`Config::beat_ms`](crate::Config::beat_ms), in that store.
+    /// The journal's write interval in the fast store. See
+    /// [`Config::beat_ms`](crate::Config::beat_ms).
     pub beat_ms: u64,
-    /// Above this rate the journal goes to the bucket; 0: no limit.
+    /// Above this write rate the journal falls back to the bucket. 0 means no limit.
     pub bytes_per_second_max: u64,
-    /// It also goes there when a write has had no answer for so long.
+    /// The journal falls back to the bucket when a write gets no response within this time.
     pub timeout_ms: u64,
-    /// It returns when test writes have been good, and the rate low, for so long at most.
+    /// The longest period for which test writes must succeed, with the rate below the limit, before
+    /// the journal returns to the fast store.
     pub return_ms: u64,
 }
 
@@ -68,7 +79,8 @@ struct Switch<'a, H: Host> {
     meter: RefCell<Meter>,
 }
 
-/// Has the journal in the faster store whenever that is fit for it, until the broker stops.
+/// Runs the task that keeps the journal in the fast store whenever that store is healthy, until the
+/// broker stops.
 pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
     let (node, journal) = (&*node, &node.journal);
     let Some(config) = node.detour.get() else {
@@ -103,7 +115,7 @@ pub(crate) async fn run<H: Host>(node: Rc<Node<H>>) {
     journal.switch.run(1, work).await;
 }
 
-/// Returns when the journal has left the faster store for good, and needs no row.
+/// Waits until the journal has permanently left the fast store and no longer needs any row there.
 pub(crate) async fn until_ended<H: Host>(node: &Node<H>) {
     node.changed.notify();
     node.journal.switch.run(1, async {}).await;
@@ -119,7 +131,8 @@ fn failed(error: Error) -> Reason {
     })
 }
 
-/// Notes why the journal is in the bucket, or that it is not, and logs each new kind of reason.
+/// Records why the journal is written to the bucket, or `None` if it uses the fast store. Logs each
+/// change in the kind of reason.
 fn report<H: Host>(node: &Node<H>, avoided: Option<Reason>) {
     let mut status = node.status.borrow_mut();
     let Some(status) = &mut status.detour else {
@@ -168,7 +181,8 @@ impl<H: Host> Switch<'_, H> {
         (self.meter.borrow_mut()).exceeds(self.node.now(), total, self.config.bytes_per_second_max)
     }
 
-    /// Returns after a test write, when all of them have been good for so long.
+    /// Makes test writes until they have succeeded continuously for `ms` milliseconds. Returns
+    /// right after a successful test write.
     async fn until_fit(&self, ms: u64) {
         let (node, mut good_since_ms) = (self.node, None);
         loop {
@@ -214,7 +228,8 @@ impl<H: Host> Switch<'_, H> {
             .ok_or(Reason::Slow)
     }
 
-    /// Stores a row if the store still has those `earlier`. Returns its bytes.
+    /// Stores a row, provided that the store still has the rows `earlier`. Returns the stored size
+    /// in bytes.
     async fn put(&self, number: u64, content: Bytes, earlier: Range<u64>) -> Result<u64, Error> {
         let name = journal_name(self.node.me.get(), number);
         let bytes = object::stored_len(content.len() as u64);
@@ -226,7 +241,8 @@ impl<H: Host> Switch<'_, H> {
             .map(|()| bytes)
     }
 
-    /// Writes rows until one fails. That may be a fence, and then the bucket has one too.
+    /// Writes rows until a write fails, and returns the reason. If the cause is a fence, the
+    /// journal in the bucket is fenced too.
     async fn write(&self) -> Reason {
         let (node, journal) = (self.node, &self.node.journal);
         let most = ROW_BYTES.min(object_bytes(&node.config));
@@ -259,7 +275,8 @@ impl<H: Host> Switch<'_, H> {
         }
     }
 
-    /// Returns when a row is overdue or the rate is too high. It takes no timer for each row.
+    /// Returns when a row write times out or the write rate exceeds the limit. A single loop checks
+    /// this, to avoid a timer per row.
     async fn watch(&self) -> Reason {
         let (node, config) = (self.node, self.config);
         let (mut known, mut idle_since_ms) = (0, 0);
@@ -286,7 +303,7 @@ impl<H: Host> Switch<'_, H> {
         Reason::Rate
     }
 
-    /// Begins the next row. Returns its number and its content.
+    /// Builds the next row. Returns its number and its content.
     fn build(&self, most: u64) -> (u64, Bytes) {
         let (node, now) = (self.node, self.node.now());
         let state = &mut *node.journal.state.borrow_mut();
@@ -304,7 +321,8 @@ impl<H: Host> Switch<'_, H> {
         (state.rows.send(load, now), content)
     }
 
-    /// Commits the oldest row. That happens thousands of times a second, so it wakes only the tasks that have work then.
+    /// Commits the oldest in-flight row. This runs thousands of times per second, so it wakes only
+    /// the tasks that have work to do.
     fn commit(&self, stored_bytes: u64) {
         let (node, journal) = (self.node, &self.node.journal);
         let mut state = journal.state.borrow_mut();
@@ -329,7 +347,8 @@ impl<H: Host> Switch<'_, H> {
         }
     }
 
-    /// Has the journal go on in the bucket at once. Returns when a round has made all rows needless.
+    /// Switches the journal back to the bucket immediately. Returns once an upload round has made
+    /// all rows obsolete.
     async fn leave(&self, reason: Reason) {
         let (node, journal) = (self.node, &self.node.journal);
         report(node, Some(reason));
@@ -355,7 +374,8 @@ impl<H: Host> Switch<'_, H> {
         self.node.journal.progress.notify();
     }
 
-    /// Deletes rows as they become needless. Restore points need none of them, so this waits for neither those nor etcd.
+    /// Deletes rows as they become obsolete. Restore points never need rows, so deletion waits for
+    /// neither restore points nor the metadata store.
     async fn trim(&self) {
         let (node, journal) = (self.node, &self.node.journal);
         let (mut deleted, mut failure) = (0, None);
@@ -369,7 +389,8 @@ impl<H: Host> Switch<'_, H> {
         }
     }
 
-    /// Deletes all needless rows, also abandoned ones that have arrived late. Returns the first that stays.
+    /// Deletes all obsolete rows, including abandoned rows that were stored late. Returns the
+    /// number of the first row that is kept.
     async fn delete(&self) -> Result<u64, Error> {
         let (me, first) = (
             self.node.me.get(),

@@ -1,22 +1,24 @@
-//! When a journal writes too much for the faster store, and how long it stays away from that.
+//! Decides when a journal's write rate is too high for the fast store, and how long to wait before
+//! returning to that store.
 
-/// A burst may have the bytes of so many seconds at the highest rate.
+/// The allowed burst size, in seconds of writing at the maximum rate.
 const BURST_SECONDS: u64 = 10;
-/// The first wait is this part of the longest.
+/// The initial backoff is the maximum backoff divided by this number.
 const FIRST_WAIT_PART: u64 = 30;
 
-/// A leaky bucket for the bytes of blocks.
+/// A leaky bucket that meters the bytes of written blocks.
 #[derive(Default)]
 pub(super) struct Meter {
     at_ms: u64,
     total: u64,
     level: u64,
-    /// From an overflow until it is half empty.
+    /// Set when the leaky bucket overflows, and cleared when it is half empty again.
     is_exceeded: bool,
 }
 
 impl Meter {
-    /// `total`: all bytes so far. A `rate` of 0 is no limit.
+    /// Updates the meter and returns whether `rate` is exceeded. `total` is the cumulative number
+    /// of bytes. A `rate` of 0 means no limit.
     pub(super) fn exceeds(&mut self, now_ms: u64, total: u64, rate: u64) -> bool {
         let (burst, leaked) = (
             rate.saturating_mul(BURST_SECONDS),
@@ -33,7 +35,8 @@ impl Meter {
     }
 }
 
-/// For how long tests must be good before a journal returns. That doubles while its stays are short.
+/// Returns how long test writes must succeed before the journal returns to the fast store. The
+/// backoff doubles whenever the journal stayed there only briefly.
 pub(super) fn next_wait_ms(last_ms: u64, stayed_ms: u64, longest_ms: u64) -> u64 {
     let doubled = if stayed_ms < longest_ms / 2 {
         2 * last_ms
@@ -47,7 +50,7 @@ pub(super) fn next_wait_ms(last_ms: u64, stayed_ms: u64, longest_ms: u64) -> u64
 mod tests {
     use super::*;
 
-    /// The seconds of a minute in which a limit of 8 is exceeded.
+    /// Returns the seconds within one minute in which a limit of 8 bytes per second is exceeded.
     fn exceeded(bytes: impl Fn(u64) -> u64) -> Vec<u64> {
         let (mut meter, mut total) = (Meter::default(), 0);
         let seconds = (1..=60).filter(|second| {

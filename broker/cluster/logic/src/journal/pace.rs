@@ -1,23 +1,25 @@
-//! When the next object is written: on a beat, or as soon as the last one is answered.
+//! Decides when the next journal object is written: at a fixed interval (the beat), or as soon as
+//! the previous write completes.
 
 use vela_object_store::Clock;
 
 use super::WINDOW;
 use crate::tasks::{Signal, within};
 
-/// How long after a beat the cores' blocks are waited for, milliseconds.
+/// How long to wait for the cores' blocks after each write interval elapses, in milliseconds.
 const GATHER_MS: u64 = 2;
 
-/// What waits for one store.
+/// The pending and in-flight journal writes for one store.
 pub(super) struct Demand {
     pub(super) has_work: bool,
-    /// The work fills an object, or must not wait for another reason.
+    /// Whether the pending work fills a whole object or must not wait for another reason.
     pub(super) is_urgent: bool,
     pub(super) under_way: usize,
 }
 
 pub(super) struct Pace {
-    /// 0: there is no beat, and no timer. One small object is under way, and the next one grows meanwhile.
+    /// The write interval in milliseconds. With 0 there is no timer: one small object is in flight
+    /// while the next object accumulates.
     beat_ms: u64,
     due_ms: u64,
 }
@@ -27,7 +29,7 @@ impl Pace {
         Self { beat_ms, due_ms: 0 }
     }
 
-    /// Returns when an object is to be written. It may be dropped and called again.
+    /// Waits until the next object should be written. This method is cancel safe.
     pub(super) async fn next(
         &mut self,
         clock: &impl Clock,

@@ -1,4 +1,5 @@
-//! The rows of a [`Detour`]: their numbers, and what the bucket is to say of them.
+//! Tracks the journal's rows in the fast store ([`Detour`]): their numbering, and the state that
+//! bucket objects record about them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -7,45 +8,47 @@ use super::backlog::Load;
 use super::changes::Changes;
 use crate::format::{Detour, Manifest};
 
-/// A row that is not committed.
+/// An in-flight row that is not committed yet.
 struct Sent {
     at_ms: u64,
-    /// The rows before this one were committed then.
+    /// All rows below this number were committed when this row was sent.
     committed: u64,
     load: Load,
 }
 
 #[derive(Default)]
 pub(super) struct Rows {
-    /// What the next object in the bucket states.
+    /// The state of the fast store that the next bucket object will record.
     detour: Option<Detour>,
-    /// What the last committed one does.
+    /// The state of the fast store that the last committed bucket object records.
     stated: Option<Detour>,
-    /// No number is used twice, since an abandoned write may arrive at any time.
+    /// The next row number. Numbers are never reused, because an abandoned write may still be
+    /// stored at any time.
     next: u64,
-    /// The rows that are not committed. A window at most.
+    /// The in-flight rows, at most `WINDOW`.
     under_way: VecDeque<Sent>,
-    /// A store that has the last committed row has all before this one too.
+    /// If the store has the last committed row, it is known to have all rows below this number too.
     proven: u64,
-    /// When the oldest committed row with blocks was sent that no object in the bucket counts.
+    /// The send time of the oldest committed row with blocks that no bucket object records yet.
     pub(super) uncounted_since_ms: Option<u64>,
-    /// The manifests in committed rows that no object in the bucket has yet.
+    /// The manifests in committed rows that are not yet in any bucket object.
     manifests: BTreeMap<u32, Manifest>,
-    /// The blocks of the rows before this one are in segments.
+    /// The blocks of all rows below this number have been uploaded as segments.
     uploaded: u64,
-    /// Nobody will read the rows before this one.
+    /// Rows below this number will never be read again.
     needless: u64,
-    /// The bucket gets these changes too, but blocks do not wait for that.
+    /// The metadata changes to write to rows. The bucket receives the same changes, but blocks do
+    /// not wait for that.
     pub(super) metadata: Changes,
 }
 
 impl Rows {
-    /// Whether blocks and manifests go to rows, and not to the bucket.
+    /// Returns whether blocks and manifests are currently written to rows instead of the bucket.
     pub(super) fn is_open(&self) -> bool {
         self.detour.as_ref().is_some_and(|it| it.is_open)
     }
 
-    /// Whether a take-over would read rows, now or soon.
+    /// Returns whether a takeover would read rows, now or after the next bucket object.
     pub(super) fn is_needed(&self) -> bool {
         self.detour.is_some() || self.stated.is_some()
     }
@@ -54,7 +57,8 @@ impl Rows {
         self.detour.as_ref().map_or(0, |it| it.committed)
     }
 
-    /// A store that has these rows has lost none. It is usually the last one alone.
+    /// Returns the rows whose presence proves that the store has lost no row. This is usually only
+    /// the last committed row.
     pub(super) fn unproven(&self) -> Range<u64> {
         (self.detour.as_ref()).map_or(0..0, |it| self.proven.max(it.first)..it.committed)
     }
@@ -75,7 +79,7 @@ impl Rows {
         self.needless
     }
 
-    /// Gives up all rows so far, unless they are needed.
+    /// Marks all rows written so far as obsolete, unless a takeover could still need rows.
     pub(super) fn discard(&mut self) {
         if !self.is_needed() {
             self.needless = self.next;
@@ -87,7 +91,8 @@ impl Rows {
         self.next - 1
     }
 
-    /// Begins a detour with the last row, a test that was stored.
+    /// Starts using the fast store. The first valid row is the last one written, which is a
+    /// successful test write.
     pub(super) fn open(&mut self, url: String) {
         self.detour = Some(Detour {
             url,
@@ -97,7 +102,7 @@ impl Rows {
         });
     }
 
-    /// Returns the row's number.
+    /// Registers a new in-flight row, and returns its number.
     pub(super) fn send(&mut self, load: Load, now_ms: u64) -> u64 {
         self.under_way.push_back(Sent {
             at_ms: now_ms,
@@ -107,7 +112,7 @@ impl Rows {
         self.take_number()
     }
 
-    /// The oldest row under way is stored. Returns when it was sent, and its blocks.
+    /// Commits the oldest in-flight row. Returns its send time and its payload.
     pub(super) fn commit(&mut self) -> Option<(u64, Load)> {
         let Sent {
             at_ms: sent_ms,
@@ -123,7 +128,8 @@ impl Rows {
         Some((sent_ms, load))
     }
 
-    /// Ends the detour after its committed rows. Returns the loads of the others, newest first.
+    /// Stops using the fast store after the committed rows. Returns the payloads of the uncommitted
+    /// rows, newest first.
     pub(super) fn close(&mut self) -> Vec<Load> {
         if let Some(detour) = &mut self.detour {
             detour.is_open = false;
@@ -132,13 +138,15 @@ impl Rows {
         self.under_way.drain(..).rev().map(|it| it.load).collect()
     }
 
-    /// A round has uploaded the blocks of the rows before this one, and the manifests that say so are committed.
+    /// Records that an upload round has stored the blocks of all rows below `before`, and that the
+    /// updated manifests are committed.
     pub(super) fn note_uploaded(&mut self, before: u64) {
         self.uploaded = before;
     }
 
-    /// Adds the manifests of the committed rows to the next object in the bucket, and returns what that states. Rows are
-    /// let go only by an object with which the bucket has all their metadata.
+    /// Adds the manifests of the committed rows to the next bucket object, and returns the fast
+    /// store state for that object to record. Rows are released only if `has_metadata` says that
+    /// the bucket then has all their metadata.
     pub(super) fn state_in(&mut self, load: &mut Load, has_metadata: bool) -> Option<Detour> {
         for (shard, manifest) in std::mem::take(&mut self.manifests) {
             load.manifests.entry(shard).or_insert(manifest);
@@ -150,7 +158,7 @@ impl Rows {
         Some(detour.clone())
     }
 
-    /// An object in the bucket is committed, which states this.
+    /// Records that a bucket object with this fast store state has been committed.
     pub(super) fn note_stated(&mut self, detour: Option<Detour>) {
         self.needless = self.needless.max(detour.as_ref().map_or(0, |it| it.first));
         self.stated = detour;

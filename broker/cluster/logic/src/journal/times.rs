@@ -1,27 +1,30 @@
-//! How long the last writes of a journal took, and so when one is slow enough to be raced by a copy.
+//! Tracks recent journal write latencies, to decide when a slow write is hedged with a duplicate
+//! request.
 
 use std::collections::VecDeque;
 
-/// Writes that are remembered; the oldest is forgotten.
+/// Number of recent writes that are remembered.
 const WRITES_MAX: usize = 64;
-/// While so many of them were raced, no further one is: copies would only add to the load of a store that is slow for all.
+/// No write is hedged while this many recent writes were hedged. Duplicates would only add load to
+/// a store that is slow in general.
 const RACES_MAX: usize = 4;
-/// Writes that it takes to tell what is usual.
+/// Minimum number of samples needed to estimate the normal latency.
 const WRITES_MIN: usize = 3;
-/// A write is slow after so many medians, and no sooner than after so many milliseconds.
+/// A write is slow after `MEDIANS` times the median latency, but not before `SLOW_MS_MIN`
+/// milliseconds.
 const MEDIANS: u64 = 3;
 const SLOW_MS_MIN: u64 = 20;
-/// Up to this size, the time of a write does not depend on its bytes.
+/// Up to this size in bytes, the latency of a write is assumed not to depend on its size.
 const SMALL_BYTES: u64 = 64 << 10;
 
-/// A request that has stored an object.
+/// The size and latency of one successful journal write.
 pub(super) struct Took {
     pub(super) bytes: u64,
     pub(super) ms: u64,
     pub(super) was_raced: bool,
 }
 
-/// See the module.
+/// The latencies of recent journal writes, newest first.
 #[derive(Default)]
 pub(super) struct Times(VecDeque<Took>);
 
@@ -35,7 +38,8 @@ impl Times {
         self.0.front().map_or(0, |it| it.ms)
     }
 
-    /// After how long a write of this size is slow, judging by those that had at least half its size.
+    /// Returns the milliseconds after which a write of `bytes` is slow, based on recent writes of
+    /// at least half that size. Returns `None` with too few samples.
     pub(super) fn slow_ms(&self, bytes: u64) -> Option<u64> {
         let is_alike = |it: &&Took| bytes <= SMALL_BYTES.max(2 * it.bytes);
         let mut times = Vec::from_iter(self.0.iter().filter(is_alike).map(|it| it.ms));

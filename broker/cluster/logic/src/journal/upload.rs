@@ -1,11 +1,13 @@
-//! Stores the objects of the journal, and tells a slow bucket from one that is gone.
+//! Uploads the journal's objects, and distinguishes a slow bucket from an unavailable one.
 //!
-//! Objects commit in order, so one slow write delays all receipts. A copy *races* it once it takes a few times as long as
-//! is usual, and the first answer counts.
+//! Objects commit in order, so one slow write delays all send receipts. A write that takes several
+//! times the normal latency is therefore hedged (*raced*) with a duplicate request, and the first
+//! response wins.
 //!
-//! The bytes that a write has sent prove little: buffers on the way take megabytes, whether the store is there or not.
-//! So while the oldest write is overdue, the broker *pings* the bucket with small reads on new connections. An answer
-//! counts as progress. It also shows that the write's own connection may be dead, so a copy is sent beside it.
+//! Sent bytes prove little, because network buffers accept megabytes even if the store is down.
+//! While the oldest write is overdue, the broker therefore *pings* the bucket with small reads on
+//! new connections. A ping response counts as progress. It also suggests that the write's own
+//! connection is dead, so a duplicate is sent.
 
 use std::cell::Cell;
 use std::future::pending;
@@ -23,23 +25,26 @@ use crate::format::{CLUSTER, JournalObject, journal_name};
 use crate::host::Host;
 use crate::node::{End, Node, note};
 
-/// An attempt is overdue after this time, which is also that between two pings, milliseconds.
+/// Milliseconds after which a write attempt is overdue. Also the interval between pings of the
+/// bucket.
 const OVERDUE_MS: u64 = 1000;
-/// Pings under way; the next one waits.
+/// Maximum number of in-flight pings. Further pings wait.
 const PINGS_MAX: usize = 16;
-/// After so many attempts at one object have failed although pings were answered, pings are no progress any more.
+/// After this many attempts to write one object have failed despite successful pings, pings no
+/// longer count as progress.
 const VAIN_ATTEMPTS: u32 = 2;
-/// The pause after the first failure of a write, milliseconds, and how often it doubles.
+/// The backoff after the first failed write in milliseconds, and the maximum number of times that
+/// it doubles.
 const PAUSE_MS: u64 = 20;
 const PAUSE_DOUBLINGS: u32 = 4;
 
-/// The attempts at one object.
+/// The retry state of one journal object's write.
 pub(super) struct Attempts {
-    /// When the last one has begun, or the next one will.
+    /// The start time of the current attempt, or of the next attempt during a backoff.
     began_ms: u64,
-    /// A ping was sent after that, and answered.
+    /// Whether a ping that was sent after the attempt began has already been answered.
     is_overtaken: bool,
-    /// Those that were overtaken, and then failed.
+    /// The number of attempts that failed although a later ping succeeded.
     vain: u32,
 }
 
@@ -86,7 +91,8 @@ async fn ping<H: Host>(node: &Node<H>) {
     node.journal.progress.notify();
 }
 
-/// Creates an object. `Ok(false)`: somebody else has. An earlier attempt may have created it.
+/// Creates an object. Returns `Ok(false)` if another writer has created it. An identical object
+/// from an earlier attempt counts as success.
 async fn create(bucket: &impl Bucket, name: &str, stored: &[Bytes]) -> Result<bool, Error> {
     match bucket.put_pieces(name, stored, true).await {
         Err(Error::Exists(_)) => {}
@@ -99,7 +105,8 @@ async fn create(bucket: &impl Bucket, name: &str, stored: &[Bytes]) -> Result<bo
     }
 }
 
-/// Runs `first`, and `copy` beside it once `due` has returned. It fails only if all that has begun does.
+/// Runs `first`, and also starts `copy` once `due` completes. Returns the first success, and fails
+/// only if all started requests fail.
 async fn race<T>(
     first: impl Future<Output = Result<T, Error>>,
     due: impl Future<Output = ()>,
@@ -120,8 +127,9 @@ fn len(pieces: &[Bytes]) -> u64 {
     pieces.iter().map(|it| it.len() as u64).sum()
 }
 
-/// [`create`], with a copy if it is slow, and one on a new connection if a ping overtakes it. A slow link is spared: only
-/// the oldest write is copied, and after a ping only when it takes twice as long as the last one.
+/// Runs [`create`] with hedging: sends a duplicate if the write is slow, and another on a new
+/// connection if a later ping completes first. To spare a slow link, only the oldest write is
+/// duplicated, and after a ping only once it takes twice as long as the previous write.
 async fn attempt<H: Host>(
     node: &Node<H>,
     number: u64,
@@ -165,7 +173,8 @@ async fn attempt<H: Host>(
     race(race(Box::pin(send()), slow, send), overtaken, send).await
 }
 
-/// Stores an object, however long that takes, and commits what it can.
+/// Stores an object, retrying indefinitely, and then commits all objects that have no gap before
+/// them.
 pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes) {
     let name = journal_name(node.me.get(), number);
     let stored = object::encode_pieces(&name, [content]);
@@ -179,7 +188,7 @@ pub(super) async fn put<H: Host>(node: Rc<Node<H>>, number: u64, content: Bytes)
             }
             Err(error) => error.to_string(),
         };
-        // One failure is normal for a bucket.
+        // A single failed request is normal for a bucket, so only repeated failures are reported.
         if failures > 0 {
             note(
                 &mut node.status.borrow_mut().journal_error,

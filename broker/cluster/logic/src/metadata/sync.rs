@@ -1,6 +1,8 @@
-//! Brings this broker's copy of the metadata up to date on request, so that a refusal does not rest on a copy that lags.
+//! Brings this broker's metadata replica up to date on demand, so that a request is not rejected
+//! because of stale metadata.
 //!
-//! Waiting requests share one read of the store, so clients cannot load the store with requests for names that do not exist.
+//! Concurrent requests share one read of the store, so clients cannot overload the store with
+//! requests for names that do not exist.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -15,10 +17,10 @@ use crate::rollback::stamp_in;
 use crate::store::CoordinationStore;
 use crate::tasks::{Signal, within};
 
-/// The least time between two reads, milliseconds.
+/// Minimum interval between reads of the metadata store, in milliseconds.
 const INTERVAL_MS: u64 = 10;
 
-/// Each core and each HTTP request has one entry at most.
+/// The pending sync requests. Each core and each HTTP request has at most one entry.
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: RefCell<Vec<Done>>,
@@ -57,10 +59,12 @@ pub(crate) async fn synchronize<H: Host>(node: Rc<Node<H>>) {
 }
 
 async fn catch_up<H: Host>(node: &Node<H>) -> Result<(), String> {
-    // While the lease cannot be renewed, waiting for the store would only delay each refusal.
+    // Fail fast while the lease cannot be renewed, because waiting for the store would only delay
+    // each rejection.
     let outage = node.status.borrow().etcd_error.clone();
     outage.map_or(Ok(()), Err)?;
-    // Every change of metadata sets the stamp. The revision of etcd also counts keys that this broker does not watch.
+    // Every metadata change updates the `stamp` key. etcd's global revision is unsuitable, because
+    // it also counts keys that this broker does not watch.
     let (entries, _) = node.etcd.read(STAMP).await.map_err(|it| it.to_string())?;
     let stamp = stamp_in(&entries);
     node.until(|replica| replica.revision >= stamp).await;

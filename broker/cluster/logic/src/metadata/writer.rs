@@ -1,5 +1,6 @@
-//! Commits the changes that clients and admin calls ask for. One transaction is under way at a time, and the changes that wait
-//! share the next one. So they take only one place in the store's queue, beside leases, takeovers and moves.
+//! Commits the metadata changes of clients and admin calls. Only one transaction is in flight at a
+//! time, and waiting changes are batched into the next. Metadata changes therefore occupy only one
+//! slot in the store's queue, next to leases, takeovers and moves.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -17,14 +18,16 @@ use crate::replica::Replica;
 use crate::store::{Check, CoordinationStore, Op, StoreError, TRANSACTION_OPS_MAX};
 use crate::tasks::Signal;
 
-/// A change has up to two checks, and the transaction has a few of its own.
+/// Maximum number of changes per transaction. Each change has up to two checks, and the transaction
+/// adds a few more.
 const BATCH_CHANGES: usize = TRANSACTION_OPS_MAX / 2 - 4;
-/// When a transaction fails, the changes that have waited for so many milliseconds fail too, without being sent.
+/// When a transaction fails, the changes that have been queued for this many milliseconds also
+/// fail, without being sent.
 const PATIENCE_MS: u64 = 4000;
-/// Changes wait for one takeover for so many milliseconds at most.
+/// Maximum time in milliseconds that changes are delayed for one takeover.
 const YIELD_MS: u64 = 1000;
 
-/// The revision of a change; `None` if one of its checks has failed.
+/// The revision at which a change was committed, or `None` if one of its checks failed.
 type Committed = Result<Option<u64>, MetadataError>;
 
 struct Change {
@@ -50,7 +53,8 @@ impl Change {
         value + (1 + self.checks.len()) * self.key().len()
     }
 
-    /// A full etcd refuses a whole transaction that sets a key, so deletions have their own.
+    /// Returns whether two changes may share a transaction. Deletions are batched separately,
+    /// because a full etcd rejects any transaction that sets a key.
     fn may_join(&self, other: &Change) -> bool {
         let kind = |it: &Change| {
             (
@@ -61,7 +65,7 @@ impl Change {
         self.key() != other.key() && kind(self) == kind(other)
     }
 
-    /// Whether the replica has a later version of the key than the expected one.
+    /// Returns whether the replica already has a later version of the key than the change expects.
     fn is_outdated(&self, replica: &Replica) -> bool {
         let version = self
             .key()
@@ -74,12 +78,12 @@ impl Change {
     }
 
     fn answer(self, outcome: Committed) {
-        // Its task ends only with the node.
+        // The receiving task exits only with the node, so a send error can be ignored.
         drop(self.reply.send(outcome));
     }
 }
 
-/// The node bounds the number of changes.
+/// The metadata changes that wait to be committed. The node limits their number.
 #[derive(Default)]
 pub(super) struct Queue {
     changes: RefCell<VecDeque<Change>>,
@@ -142,8 +146,9 @@ pub(crate) async fn write_changes<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Waits until the shards of a dead broker have new owners. Each commit of the takeover would otherwise queue behind the changes
-/// of all brokers. A takeover can be stuck, so the changes wait only once for each broker, which `yielded_to` then has.
+/// Waits until the shards of dead brokers have new owners, so that the takeover's commits do not
+/// queue behind the metadata changes of all brokers. A takeover can get stuck, so changes wait only
+/// once per dead broker, which `yielded_to` records.
 async fn yield_to_takeovers<H: Host>(node: &Node<H>, yielded_to: &mut BTreeSet<BrokerId>) {
     let is_live =
         |replica: &Replica, id| replica.brokers.contains_key(&id) && !node.suspects.has(id);
@@ -165,7 +170,8 @@ async fn yield_to_takeovers<H: Host>(node: &Node<H>, yielded_to: &mut BTreeSet<B
     *yielded_to = dead;
 }
 
-/// A batch with a conflict is halved until the conflicting changes are found.
+/// Commits a batch of changes. On a conflict, the batch is split in half until the conflicting
+/// changes are isolated.
 async fn write_batch<H: Host>(node: &Node<H>, batch: Vec<Change>) -> Result<(), MetadataError> {
     let mut parts = vec![batch];
     while let Some(mut part) = parts.pop() {
@@ -216,7 +222,8 @@ pub(super) fn lagging() -> MetadataError {
     )
 }
 
-/// The revision of this broker's record, once the replica has one after `outdated`.
+/// Returns the revision of this broker's record, waiting until the replica has a revision later
+/// than `outdated`.
 async fn registration<H: Host>(node: &Node<H>, outdated: u64) -> Result<u64, MetadataError> {
     let own = |replica: &Replica| replica.registrations.get(&node.me.get()).copied();
     match node
@@ -228,11 +235,12 @@ async fn registration<H: Host>(node: &Node<H>, outdated: u64) -> Result<u64, Met
     }
 }
 
-/// Commits changes while this broker is a member, and has the lock that it `held`. `None` if one
-/// of `checks` fails.
+/// Commits `ops` only if this broker is still a member and still holds the lock `held`. Returns
+/// `None` if one of `checks` fails.
 ///
-/// A change without an answer may reach etcd much later, and bring back a key that was deleted
-/// meanwhile. So each depends on the revision of the broker's record, which the next one then raises.
+/// A change without a response may reach etcd much later and recreate a key that was deleted in the
+/// meantime. Each change is therefore conditional on the revision of the broker's record, which is
+/// increased before the next change after such a failure.
 async fn commit_as_member<H: Host>(
     node: &Node<H>,
     checks: &[Check],
@@ -240,9 +248,11 @@ async fn commit_as_member<H: Host>(
     held: Option<&Held>,
 ) -> Result<Option<u64>, MetadataError> {
     let (own_key, doubted) = (key(BROKERS, node.me.get()), &node.metadata.doubted);
-    // A broker that was taken over must not delete the schema of a topic that lives on elsewhere.
+    // A broker that was taken over must not delete the schema of a topic that another broker now
+    // serves.
     let mut is_live = vec![Check::Exists(own_key.clone())];
-    // The lock ends with the lease. Neither a new lease nor a late request may change what the next holder has read.
+    // The lock expires with the lease. Neither a change under a new lease nor a delayed request may
+    // modify data that the next lock holder has read.
     is_live.extend(held.map(|it| Check::Revision(LOCK.into(), it.revision)));
     let mut revision = 0;
     loop {
@@ -263,7 +273,7 @@ async fn commit_as_member<H: Host>(
             );
             match node.etcd.commit(&is_current, &[same]).await {
                 Ok(Some(_)) => continue,
-                // A full etcd takes only deletions, which must go on.
+                // A full etcd accepts only deletions, which must still be possible.
                 Ok(None) | Err(StoreError::Refused(_)) => {}
                 Err(error) => return Err(unavailable(error)),
             }

@@ -1,5 +1,6 @@
-//! Each broker compares lists of the bucket with what its shards and its journal need. What is missing is written again
-//! or reported. What is needless gets an inventory, by which the leader deletes it later.
+//! The bucket audit: each broker compares bucket listings with the objects that its shards and its
+//! journal need. Missing objects are rewritten or reported. If there are obsolete objects, the
+//! broker stores an inventory of the needed files, which the leader later uses to delete the rest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,23 +18,24 @@ use crate::replica::Replica;
 use crate::shard::Shard;
 use crate::{reader, rounds};
 
-/// What is known of one epoch of a shard.
+/// The audit state of one ownership epoch of a shard.
 #[derive(Default)]
 struct Audited {
     due_ms: u64,
     lost: BTreeMap<String, File>,
-    /// Its last inventory.
+    /// The last inventory that was stored for the shard.
     stored: Option<(InventoryId, Needed)>,
 }
 
 #[derive(Default)]
 struct Audit {
-    /// By shard and epoch.
+    /// The audit state of each owned shard, keyed by shard number and epoch.
     shards: BTreeMap<(u32, u64), Audited>,
     journal_due_ms: u64,
 }
 
-/// Audits each shard soon after it has come, and then once for each sweep.
+/// Audits each shard soon after this broker acquires it, and then once per cleanup (sweep)
+/// interval.
 pub(crate) async fn audit<H: Host>(node: Rc<Node<H>>) {
     node.until(Replica::has_points).await;
     node.spawn(audit_rows);
@@ -50,7 +52,8 @@ pub(crate) async fn audit<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Has a round made if the detour has lost rows. A busy broker makes rounds anyway, but an idle one would keep the gap.
+/// Triggers an upload round if the journal's fast store has lost rows. A busy broker runs upload
+/// rounds anyway, but an idle broker would keep the gap.
 async fn audit_rows<H: Host>(node: Rc<Node<H>>) {
     let mut error = None;
     loop {
@@ -58,7 +61,7 @@ async fn audit_rows<H: Host>(node: Rc<Node<H>>) {
         let outcome = lost_row(&node).await;
         note(&mut error, "audit the journal's rows", failure(&outcome));
         if let Ok(Some(name)) = outcome {
-            // A broker that was taken over gets no further.
+            // A broker that was fenced blocks here, so it does not report a false loss.
             rounds::published(&node, 0).await;
             tracing::error!(
                 "journalUrl has lost the row {name}: a round has stored its content again"
@@ -68,7 +71,8 @@ async fn audit_rows<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// A table that is emptied lacks the first row, and one that has gone back in time the last.
+/// Returns the name of a needed journal row that the fast store has lost. Checking two rows
+/// suffices: an emptied table lacks the first row, and a rolled-back table lacks the last.
 async fn lost_row<H: Host>(node: &Node<H>) -> Result<Option<String>, Error> {
     let Some(detour) = node.journal.stated_detour().filter(|it| it.is_open) else {
         return Ok(None);
@@ -103,7 +107,7 @@ impl Audit {
         let lost = (journal.first()..committed).filter(|it| !listed.contains(it));
         let lost = Vec::from_iter(lost.map(|number| journal_name(me, number)));
         if !lost.is_empty() {
-            // A broker that was taken over gets no further.
+            // A broker that was fenced blocks here, so it does not report a false loss.
             rounds::published(node, 0).await;
             losses::found(node, &lost, "a round has stored its content again");
         }
@@ -130,7 +134,7 @@ impl Audit {
                 Err(error) => outcome = Err(error),
             }
         }
-        // A checkpoint has a copy in memory.
+        // A lost checkpoint is not counted as missing, because it can be rewritten from memory.
         let lost = self.shards.values().flat_map(|it| &it.lost);
         let missing = lost.filter(|(_, file)| !matches!(file, File::Checkpoint(..)));
         let missing = Vec::from_iter(missing.map(|(name, _)| name));
@@ -141,7 +145,8 @@ impl Audit {
         outcome
     }
 
-    /// Leaves out the shards that are as an inventory in the bucket says.
+    /// Stores an inventory of the files that `shards` need. Omits shards that are unchanged since
+    /// an inventory that is still in the bucket.
     async fn store_inventory<H: Host>(
         &mut self,
         node: &Node<H>,
@@ -181,7 +186,8 @@ impl Audit {
 }
 
 impl Audited {
-    /// Acts on the objects that are lost. Returns whether the shard has needless ones.
+    /// Compares a shard's needed files with the bucket listing and handles lost objects. Returns
+    /// whether the shard has orphaned objects.
     async fn compare<H: Host>(
         &mut self,
         node: &Node<H>,
@@ -202,7 +208,7 @@ impl Audited {
             .filter(|it| !self.lost.contains_key(*it));
         let new = Vec::from_iter(new.cloned());
         if !new.is_empty() {
-            // A broker that was taken over gets no further.
+            // A broker that was fenced blocks here, so it does not report a false loss.
             node.journal.commit_manifests([]).await;
             let consequence = "the shard writes a checkpoint, so that it still loads. `vela why` says if messages are lost";
             losses::found(node, &new, consequence);
@@ -211,7 +217,8 @@ impl Audited {
         if !new.is_empty() || shard.manifest().files().any(is_lost) {
             shard.ask_for_checkpoint();
         }
-        // Restore points name a lost file until a round has replaced it, and an idle broker makes none.
+        // Restore points refer to a lost file until an upload round replaces it. Request a round,
+        // because an idle broker runs none.
         if self.lost.keys().any(|it| !listing.missing.contains_key(it)) {
             rounds::ask(node, 0);
         }

@@ -1,8 +1,10 @@
-//! How a command that has only the bucket keeps a point from deletion.
+//! Holds: bucket objects with which a CLI command protects a restore point from deletion, without
+//! needing the metadata store.
 //!
-//! The command stores a hold, and then reads the point. The leader deletes points, then lists the holds, and then deletes
-//! files. So either the command finds the point gone, or the leader finds the hold. A clock only says when the leader
-//! removes a hold, and the command notices that.
+//! The command stores a hold and then reads the restore point. The leader deletes restore points,
+//! then lists the holds, and only then deletes files. So either the command finds the point
+//! deleted, or the leader finds the hold. Clocks only determine when the leader removes an expired
+//! hold, and the command detects that removal.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -14,9 +16,9 @@ use vela_object_store::{Bucket, Client, Error, PointId};
 use super::{Counter, Point, delete, has, list, numbers};
 
 const HOLDS: &str = "holds";
-/// How long a hold lasts without a renewal, milliseconds.
+/// Lifetime of a hold on a restore point without renewal, in milliseconds.
 const HOLD_MS: u64 = 900_000;
-/// Time between two renewals, milliseconds.
+/// Interval between renewals of a hold, in milliseconds.
 const RENEW_MS: u64 = 60_000;
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -47,20 +49,23 @@ impl Name {
     }
 }
 
-/// The oldest point that is held. Holds that have lapsed are deleted, and count until a list lacks them.
+/// Returns the oldest restore point that is protected by a hold. Expired holds are deleted, but
+/// still count until they disappear from a listing.
 pub(super) async fn oldest(bucket: &Client<impl Bucket>) -> Result<Option<Counter>, Error> {
     let (holds, now) = (list(bucket, HOLDS, Name::parse).await?, bucket.0.wall_ms());
     delete(bucket, holds.iter().filter(|it| it.until_ms < now)).await?;
     Ok(holds.first().map(|it| it.from))
 }
 
-/// See the module. One that is dropped lapses after a quarter of an hour.
+/// Protects a restore point from deletion while a command reads it. A hold that is dropped without
+/// being released expires after 15 minutes.
 #[derive(Debug)]
 pub struct Hold {
-    /// `None`: it keeps everything.
+    /// The oldest protected restore point, or `None` if the hold protects all points and files.
     point: Option<PointId>,
     nonce: u64,
-    /// The last renewals, oldest first. Two stay, since a list may miss both an object that comes and one that goes.
+    /// The object names of the latest renewals, oldest first. Two are kept, because a listing may
+    /// miss both an object being created and an object being deleted.
     stored: Vec<Name>,
     tried_ms: u64,
     has_lapsed: bool,
@@ -77,11 +82,12 @@ impl Hold {
         }
     }
 
-    /// Keeps a point and all later ones, and reads it. `nonce` is a random number. If the hold cannot be stored, as with
-    /// credentials that only read, the command goes on at the risk that [`Self::release`] fails.
+    /// Protects restore point `id` and all later points, and reads that point. `nonce` is a random
+    /// number. If the hold cannot be stored, for example with read-only credentials, the command
+    /// continues, but [`Self::release`] may then fail.
     ///
     /// # Errors
-    /// Those of reading the point.
+    /// Fails if the restore point cannot be read.
     pub async fn take(
         bucket: &Client<impl Bucket>,
         id: PointId,
@@ -100,10 +106,11 @@ impl Hold {
         }
     }
 
-    /// Keeps all points and all files of shards from the next sweep on.
+    /// Protects all restore points and all shard files, starting with the leader's next cleanup
+    /// (sweep).
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Returns the error of a failed bucket request.
     pub async fn all(bucket: &Client<impl Bucket>, nonce: u64) -> Result<Self, Error> {
         let mut hold = Self::new(None, nonce);
         hold.extend(bucket).await.map(|()| hold)
@@ -125,7 +132,7 @@ impl Hold {
         delete(bucket, self.stored.drain(..surplus)).await.map(drop)
     }
 
-    /// To be called often: it makes requests only once a minute.
+    /// Renews the hold if a renewal is due. Call this often: it makes requests only once a minute.
     pub async fn renew(&mut self, bucket: &Client<impl Bucket>) {
         let is_due = !self.stored.is_empty() && bucket.0.now_ms() >= self.tried_ms + RENEW_MS;
         if is_due && let Err(error) = self.extend(bucket).await {
@@ -139,10 +146,11 @@ impl Hold {
         }
     }
 
-    /// Ends the hold.
+    /// Releases the hold.
     ///
     /// # Errors
-    /// `Refused` if objects may have been deleted in spite of it; those of the requests.
+    /// Returns `Refused` if objects may have been deleted despite the hold, or the error of a
+    /// failed bucket request.
     pub async fn release(self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
         let own = self.stored.last().filter(|_| !self.has_lapsed);
         let witnesses = [
@@ -159,10 +167,10 @@ impl Hold {
         (was_kept.then_some(())).ok_or_else(|| Error::Refused(lapsed.into()))
     }
 
-    /// Renews the hold while `work` is done, and then ends it.
+    /// Renews the hold while `work` runs, and then releases the hold.
     ///
     /// # Errors
-    /// As [`Self::release`].
+    /// Fails like [`Self::release`].
     pub async fn during<T>(
         mut self,
         bucket: &Client<impl Bucket>,

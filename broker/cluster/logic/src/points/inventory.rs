@@ -1,5 +1,6 @@
-//! What the shards of a broker still needed when one of its rounds began. Every point that has this round needs only
-//! these files and newer ones. An inventory covers all that earlier ones do, so one that is lost costs only time.
+//! An inventory lists the files that a broker's shards still needed at the start of an upload
+//! round. Every restore point that includes that round needs only these files and newer files. Each
+//! inventory supersedes all earlier ones, so a lost inventory only delays deletion.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,13 +14,13 @@ use crate::BrokerId;
 use crate::files::Needed;
 use crate::format::{Manifest, SegmentRef};
 
-/// The folder of all inventories.
+/// The bucket folder that contains all inventories of needed files.
 pub(super) const INVENTORIES: &str = "inventories";
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct InventoryId {
     pub(super) generation: u64,
-    /// At which etcd had the round.
+    /// The metadata store revision at which the upload round was published.
     pub(super) revision: u64,
     pub(super) broker: BrokerId,
 }
@@ -49,7 +50,7 @@ pub(super) struct Inventory {
     shards: Vec<Stock>,
 }
 
-/// The stored form of a [`Needed`].
+/// The serialized form of one shard's needed files ([`Needed`]).
 #[derive(Message)]
 struct Stock {
     #[prost(message, required, tag = 1)]

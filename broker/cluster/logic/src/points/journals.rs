@@ -1,5 +1,5 @@
-//! Deletes the objects of journals that a stored point does not need. No later point needs them, and no take-over, so
-//! this is safe however stale the leader is.
+//! Deletes the journal objects that a stored restore point does not need. No later point and no
+//! takeover needs those objects, so deleting them is safe even for a stale leader.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,27 +16,29 @@ use crate::host::Host;
 use crate::node::Node;
 use crate::{BrokerId, reader};
 
-/// A fence has fewer bytes.
+/// Upper bound on the size of a fence object, in bytes.
 const FENCE_BYTES: u64 = 256;
-/// Objects of ended journals that are looked at at once.
+/// Maximum number of objects of closed journals that are inspected concurrently.
 const LOOKS_MAX: usize = 16;
-/// Ended journals of whose fences the leader keeps a copy, the latest ones.
+/// Number of most recently closed journals whose fence objects the leader keeps a copy of.
 const COPIES_MAX: usize = 64;
 
-/// A journal, and a number in it.
+/// The position of a journal object: the broker id and the object number.
 type Place = (BrokerId, u64);
 
-/// The stores that one task trims. A database that is away must not hold up the buckets.
+/// The kind of store that one trim task handles. The tasks are separate so that an unavailable
+/// database does not delay trimming the buckets.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Stores {
     Buckets,
-    /// A running broker deletes its own rows, so only those of ended journals are left to do.
+    /// The journals' fast stores. A running broker deletes its own rows, so only the rows of closed
+    /// journals remain to be deleted.
     Detours,
 }
 
 pub(super) struct Journals<B> {
     kind: Stores,
-    /// By URL.
+    /// The client and the trim progress of each store, keyed by URL.
     stores: BTreeMap<String, (Client<B>, Progress)>,
 }
 
@@ -46,8 +48,9 @@ impl<B: Bucket> Journals<B> {
         Self { kind, stores }
     }
 
-    /// Lists a store only if `lists` says so, or if a journal has begun or ended. A store that is no longer in use is
-    /// tried one last time.
+    /// Deletes the journal objects that `point` does not need. A store is listed only if `lists` is
+    /// set or a journal has been opened or closed. A store that is no longer in use is trimmed one
+    /// last time.
     pub(super) async fn trim<H: Host<Bucket = B>>(
         &mut self,
         node: &Node<H>,
@@ -57,7 +60,8 @@ impl<B: Bucket> Journals<B> {
         let own = node.detour_url();
         let used: BTreeSet<&str> = match self.kind {
             Stores::Buckets => ["", &*point.cluster.journal_url].into(),
-            // Not those that records name: in a cluster from a copy of the bucket, they may be the original's.
+            // Use only this broker's own fast store. In a cluster restored from a copy of the
+            // bucket, the URLs in the journal records may belong to the original cluster.
             Stores::Detours => own.as_deref().into_iter().collect(),
         };
         for &url in &used {
@@ -83,12 +87,14 @@ impl<B: Bucket> Journals<B> {
     }
 }
 
-/// How far one store is trimmed.
+/// Tracks how far the journals in one store have been trimmed.
 #[derive(Default)]
 struct Progress {
-    /// The `starts` of the last point, and the first objects of its journals. All before them is deleted.
+    /// The highest broker id of the last restore point, and the first needed object of each of its
+    /// journals. All earlier objects are deleted.
     trimmed: (BrokerId, BTreeMap<BrokerId, u64>),
-    /// The number of fences of each ended journal. A late request may add an object.
+    /// The number of fences left in each closed journal. A different count reveals an object that a
+    /// delayed request has added.
     cleared: BTreeMap<BrokerId, usize>,
     fences: BTreeMap<Place, Bytes>,
 }
@@ -123,11 +129,12 @@ impl Progress {
         Ok(())
     }
 
-    /// Deletes all but the fences. Those stay for ever: their broker may wake up at any time.
+    /// Deletes all objects of closed journals except the fences. Fences are kept forever, because a
+    /// suspended broker may resume at any time.
     async fn clear(&mut self, bucket: &Client<impl Bucket>, ended: &[Place]) -> Result<(), Error> {
         for (age, journal) in ended.chunk_by(|a, b| a.0 == b.0).rev().enumerate() {
             let (id, _) = journal.first().copied().unwrap_or_default();
-            // A single object is the fence.
+            // If a closed journal has only one object left, that object is the fence.
             if self.cleared.get(&id) == Some(&journal.len())
                 || (age >= COPIES_MAX && journal.len() == 1)
             {
@@ -174,8 +181,8 @@ impl Progress {
     }
 }
 
-/// Deletes the objects of a long journal that its last one counts as committed, without a look at each: no fence is among
-/// them. Returns the others.
+/// For a long journal, deletes the objects that its last object records as committed. They need no
+/// inspection, because none can be a fence. Returns the remaining objects.
 async fn delete_committed<'a>(
     store: &Client<impl Bucket>,
     journal: &'a [Place],
@@ -192,7 +199,8 @@ fn name(&(broker, number): &Place) -> String {
     journal_name(broker, number)
 }
 
-/// An object, with its bytes if it is a fence. `None` if it has gone, or may be a damaged fence.
+/// Inspects a journal object, and returns its position together with its bytes if it is a fence.
+/// Returns `None` if the object is missing or may be a damaged fence.
 async fn look(
     bucket: &Client<impl Bucket>,
     place: Place,

@@ -1,4 +1,5 @@
-//! The leader's work on points: storing them, and deleting what they no longer need.
+//! The leader's tasks for restore points: storing new points, and deleting the objects that no
+//! retained point needs.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -15,20 +16,20 @@ use crate::host::Host;
 use crate::node::{Node, note};
 use crate::replica::Replica;
 
-/// The least and the most time between two sweeps, milliseconds.
+/// Minimum and maximum interval between cleanups (sweeps) of the bucket, in milliseconds.
 const SWEEP_MS_MIN: u64 = 1000;
 const SWEEP_MS_MAX: u64 = 3_600_000;
-/// The most time until the first sweep, and until one that has failed is tried again, milliseconds.
+/// Maximum delay before the first cleanup and before retrying a failed cleanup, in milliseconds.
 const SOON_MS: u64 = 30_000;
-/// The most time until a point that could not be stored is tried again, milliseconds.
+/// Maximum delay before retrying a restore point that could not be stored, in milliseconds.
 const RETRY_MS: u64 = 2000;
 
-/// How often points are stored, and how long they are kept. Times are milliseconds.
+/// How often restore points are stored, and how long they are kept. All times are in milliseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Schedule {
-    /// Between two points, if something changes.
+    /// The interval between restore points while the cluster's state is changing.
     pub interval_ms: u64,
-    /// How far back a restore can go.
+    /// How long restore points are kept, which is how far back a restore can go.
     pub retention_ms: u64,
 }
 
@@ -42,14 +43,15 @@ impl Default for Schedule {
 }
 
 impl Schedule {
-    /// The time until the bucket is listed again. It is shorter unless the last look has found all well.
+    /// Returns the milliseconds until the bucket is listed again. The delay is shorter if the last
+    /// listing found a problem.
     pub(super) fn pause_ms(self, is_well: bool) -> u64 {
         let most = if is_well { SWEEP_MS_MAX } else { SOON_MS };
         (self.retention_ms / 4).clamp(SWEEP_MS_MIN, most)
     }
 }
 
-/// What a node knows of points.
+/// A node's state for storing restore points and deleting expired data.
 #[derive(Default)]
 pub(crate) struct Keeper {
     pub(crate) schedule: Cell<Schedule>,
@@ -58,7 +60,7 @@ pub(crate) struct Keeper {
     failures: RefCell<Failures>,
 }
 
-/// Why each part of deleting has last failed.
+/// The last error of each deletion task.
 #[derive(Default)]
 pub(super) struct Failures {
     journals: Option<String>,
@@ -84,7 +86,7 @@ pub(super) fn failure<T>(outcome: &Result<T, Error>) -> Option<String> {
     outcome.as_ref().err().map(Error::to_string)
 }
 
-/// Keeps the points whenever this broker leads.
+/// Stores restore points and deletes expired data whenever this broker is the leader.
 pub(crate) async fn keep<H: Host>(node: Rc<Node<H>>) {
     let leads = |it: &Replica| it.has_points() && it.leader() == Some(node.me.get());
     loop {
@@ -111,7 +113,8 @@ async fn store_points<H: Host>(node: &Node<H>) {
         let began = node.now();
         let outcome = writer::store(node).await;
         note(&mut error, "store a restore point", failure(&outcome));
-        // Without etcd nothing seems to change, though rounds do not reach it.
+        // While the metadata store is unavailable, the state only appears unchanged, because upload
+        // rounds cannot be published.
         let is_current = outcome.is_ok() && node.etcd_error().is_none();
         report(node, |status| {
             status.failure.clone_from(&error);
@@ -127,7 +130,7 @@ async fn store_points<H: Host>(node: &Node<H>) {
     }
 }
 
-/// Deletes what the point before the newest one does not need of the journals.
+/// Repeatedly deletes the journal objects that the second-newest restore point does not need.
 async fn trim_journals<H: Host>(node: &Node<H>, stores: Stores) {
     let (schedule, mut journals, mut due) = (node.points.schedule.get(), Journals::new(stores), 0);
     let mut error = None;
@@ -143,7 +146,7 @@ async fn trim_journals<H: Host>(node: &Node<H>, stores: Stores) {
             Stores::Buckets => report_failures(node, |it| {
                 note(&mut it.journals, "trim the journals", failure(&outcome))
             }),
-            // A database that is away has an alert of its own.
+            // Only log the error, because an unavailable database has its own alert.
             Stores::Detours => note(
                 &mut error,
                 "delete the rows of ended journals",

@@ -1,4 +1,4 @@
-//! Reports of lost objects: in the log, and in the status behind the metrics and `vela why`.
+//! Reports lost bucket objects in the log and in the status that feeds the metrics and `vela why`.
 
 use std::cell::RefCell;
 
@@ -8,16 +8,16 @@ use super::keeper::report;
 use crate::host::Host;
 use crate::node::Node;
 
-/// What is lost and has no copy.
+/// The lost bucket objects that cannot be recreated from a copy.
 #[derive(Default)]
 pub(super) struct Losses {
-    /// The first object that a shard of this broker lacks.
+    /// The first missing object of any shard of this broker.
     of_shards: RefCell<Option<String>>,
-    /// The newest point that is known to lack an object, and that object.
+    /// The newest restore point that is known to lack an object, and the name of that object.
     of_points: RefCell<Option<(PointId, String)>>,
 }
 
-/// Counts and logs objects that were just found lost.
+/// Counts and logs objects that were just found to be lost.
 pub(super) fn found<H: Host>(node: &Node<H>, names: &[String], consequence: &str) {
     if let Some(first) = names.first() {
         let objects = names.len() as u64;

@@ -1,10 +1,10 @@
-//! Restore points of a cluster, and the deletion of what they no longer need.
+//! Restore points of a cluster, and the deletion of objects that no retained point needs.
 //!
 //! ```text
-//! bucket  points/G-N-TIME       a Point: etcd as of one revision
-//!         metadata/G-N-I.COPY   a range of the keys of metadata, twice. Later points share it while it is unchanged
+//! bucket  points/G-N-TIME       a Point: a snapshot of the metadata store at one revision
+//!         metadata/G-N-I.COPY   a range of metadata keys, in two copies. Later points share it while it is unchanged
 //!         inventories/G-R-B     the files that the shards of broker B still needed at revision R
-//!         holds/G-N-UNTIL-NONCE a command reads point N
+//!         holds/G-N-UNTIL-NONCE protects point N from deletion while a command reads it
 //! etcd    points                a Counter
 //! ```
 
@@ -33,17 +33,17 @@ pub(crate) use self::point::refuse_older_etcd;
 pub use self::point::{COUNTER, Counter, Point, choose, newest_after};
 pub(crate) use self::writer::{store, store_first, store_last};
 
-/// Objects that one request deletes.
+/// Maximum number of objects per delete request.
 const DELETIONS_MAX: usize = 1000;
 
-/// The numbers in a name such as `folder/1-2.3`.
+/// Parses the numbers in an object name such as `folder/1-2.3`.
 fn numbers<const N: usize>(name: &str) -> Option<[u64; N]> {
     let numbers = name.split_once('/')?.1.split(['-', '.']);
     let numbers: Option<Vec<_>> = numbers.map(|it| it.parse().ok()).collect();
     numbers?.try_into().ok()
 }
 
-/// What `parse` makes of the names in a folder.
+/// Lists a bucket folder, and returns the parsed form of each name that `parse` accepts.
 async fn list<T: Ord>(
     bucket: &Client<impl Bucket>,
     folder: &str,
@@ -55,7 +55,7 @@ async fn list<T: Ord>(
     Ok(all)
 }
 
-/// Deletes objects, and returns their number.
+/// Deletes objects in batches, and returns the number of deleted objects.
 pub(crate) async fn delete(
     bucket: &Client<impl Bucket>,
     names: impl IntoIterator<Item = impl ToString>,
@@ -73,7 +73,8 @@ async fn has(bucket: &Client<impl Bucket>, name: &str) -> Result<bool, Error> {
     bucket.retry(async || bucket.0.has(name).await).await
 }
 
-/// `None` for an object that is lost or damaged. Other errors say nothing about it.
+/// Maps the error for a lost or damaged object to `Ok(None)`. Other errors are passed on, because
+/// they say nothing about the object.
 fn intact<T>(outcome: Result<T, Error>) -> Result<Option<T>, Error> {
     match outcome {
         Err(Error::Absent(_) | Error::Damaged(_)) => Ok(None),

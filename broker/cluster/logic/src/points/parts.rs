@@ -1,4 +1,5 @@
-//! The metadata of points, in ranges of keys. Many points share a part, so it has two copies.
+//! The metadata of restore points, stored as key ranges called parts. Many restore points share a
+//! part, so each part is stored twice.
 
 use std::ops::Bound::{Excluded, Included, Unbounded};
 
@@ -10,23 +11,23 @@ use vela_object_store::{Bucket, Client, Error};
 use super::{Counter, intact, numbers};
 use crate::replica::{Replica, Stored};
 
-/// The folder of all parts.
+/// The bucket folder that contains the metadata parts of all restore points.
 pub(crate) const PARTS: &str = "metadata";
-/// Bytes in a part, about.
+/// Approximate size of a metadata part in bytes.
 const PART_BYTES: usize = 512 << 10;
-/// Parts that are stored or read at once.
+/// Number of metadata parts that are stored or read concurrently.
 pub(super) const PARTS_AT_ONCE: usize = 8;
 
-/// A key of metadata.
+/// A metadata key with its value and version, as stored in a restore point.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct Key {
-    /// Without the prefix that it has in etcd.
+    /// The key, without its prefix in the metadata store.
     #[prost(string, tag = 1)]
     pub key: String,
-    /// Its value.
+    /// The key's value.
     #[prost(bytes = "bytes", tag = 2)]
     pub value: Bytes,
-    /// The revision of its last change.
+    /// The revision of the key's last change.
     #[prost(uint64, tag = 3)]
     pub version: u64,
 }
@@ -47,10 +48,10 @@ struct Content {
     keys: Vec<Key>,
 }
 
-/// Names a stored range of keys.
+/// Identifies a stored range of metadata keys.
 #[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
 pub struct Part {
-    /// The first point that had it.
+    /// The first restore point that contained this part.
     #[prost(message, required, tag = 1)]
     pub(super) point: Counter,
     #[prost(uint64, tag = 2)]
@@ -58,7 +59,7 @@ pub struct Part {
 }
 
 impl Part {
-    /// The objects that have it.
+    /// Returns the object names of the part's two copies.
     pub fn names(&self) -> [String; 2] {
         let (Counter { generation, number }, index) = (self.point, self.index);
         [0, 1].map(|copy| format!("{PARTS}/{generation:08}-{number:010}-{index}.{copy}"))
@@ -91,7 +92,7 @@ impl Part {
     }
 }
 
-/// Divides keys into new parts of about equal size, numbered from `first` on.
+/// Splits keys into new parts of about equal size, numbered from `first`.
 pub(super) fn divide(point: Counter, first: u64, keys: Vec<Key>) -> Vec<(Part, Vec<Key>)> {
     let total: usize = keys.iter().map(Key::encoded_len).sum();
     let most = total.div_ceil(total.div_ceil(PART_BYTES).max(1));
@@ -117,14 +118,15 @@ struct Range {
     part: Part,
 }
 
-/// How the metadata of a point is divided.
+/// The partitioning of a restore point's metadata into key ranges.
 pub(super) struct Ranges {
     revision: u64,
     all: Vec<Range>,
 }
 
 impl Ranges {
-    /// The ranges for a point of the replica, and the parts to store: those that have changed since `known`.
+    /// Computes the key ranges for a restore point of `replica`. Also returns the parts that must
+    /// be stored because they changed since `known`.
     pub(super) fn of(
         replica: &Replica,
         point: Counter,
@@ -154,7 +156,8 @@ impl Ranges {
             let keys = replica.metadata.range::<str, _>((Included(start), end));
             let is_same =
                 keys.clone().count() == range.keys && keys.clone().all(|(_, it)| it.1 <= revision);
-            // A range that has shrunk takes in the next one, so that their number follows the size.
+            // A range that has shrunk is merged with the next range, so that the number of ranges
+            // stays proportional to the total size.
             let is_small = || {
                 (1..PART_BYTES / 4).contains(&changed.iter().map(Key::encoded_len).sum::<usize>())
             };

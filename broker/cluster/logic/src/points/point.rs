@@ -1,4 +1,4 @@
-//! A restore point, and the counter that numbers them.
+//! A restore point, and the counter that numbers restore points.
 
 use std::collections::BTreeMap;
 
@@ -15,17 +15,18 @@ use crate::replica::{Replica, record};
 use crate::rollback::too_old;
 use crate::store::{Check, CoordinationStore, Op};
 
-/// The key of the [`Counter`].
+/// The metadata store key of the restore point [`Counter`].
 pub const COUNTER: &str = "points";
 
-/// The last number that was given to a point. A writer copies the keys, then raises the counter by compare-and-set, and
-/// then stores the point. So each point has all that those before it have, and so has any etcd with its number.
+/// The last number assigned to a restore point. A writer copies the keys, increments the counter by
+/// compare-and-set, and then stores the point. Each point therefore includes all changes of earlier
+/// points, and so does any metadata store whose counter has reached that number.
 #[derive(Clone, Copy, Eq, Message, Ord, PartialEq, PartialOrd)]
 pub struct Counter {
-    /// Rises with each restore.
+    /// The restore generation, which increases with each restore.
     #[prost(uint64, tag = 1)]
     pub generation: u64,
-    /// Rises with each attempt to store a point.
+    /// The sequence number, which increases with each attempt to store a restore point.
     #[prost(uint64, tag = 2)]
     pub number: u64,
 }
@@ -38,22 +39,23 @@ impl From<PointId> for Counter {
 }
 
 impl Counter {
-    /// The counter in etcd; zero if there is none.
+    /// Reads the counter from the metadata store. Returns zero if the key does not exist.
     ///
     /// # Errors
-    /// That of the request.
+    /// Returns the error of a failed request.
     pub async fn read(etcd: &impl CoordinationStore) -> Result<Self, Error> {
         let (entries, _) = etcd.read(COUNTER).await.map_err(etcd_error)?;
         let entry = entries.iter().find(|it| it.key == COUNTER);
         Ok(entry.and_then(record).unwrap_or_default())
     }
 
-    /// The change that makes this the counter in etcd.
+    /// Returns the operation that writes this counter to the metadata store.
     pub fn put(self) -> Op {
         Op::Put(COUNTER.into(), self.encode_to_vec().into(), None)
     }
 
-    /// The name of the point with this number, at a time in milliseconds since 1970.
+    /// Returns the id of the restore point with this number and the time `wall_ms`, in milliseconds
+    /// since the Unix epoch.
     pub fn at(self, wall_ms: u64) -> PointId {
         PointId {
             generation: self.generation,
@@ -68,25 +70,27 @@ impl Counter {
     }
 }
 
-/// What etcd had at one revision. It needs no journal, and lacks the blocks since each broker's last round.
+/// A restore point: a snapshot of the metadata store at one revision. It can be restored without
+/// any journal, but then lacks the blocks since each broker's last upload round.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub struct Point {
-    /// Without the secret.
+    /// The cluster's record, without the secret.
     #[prost(message, required, tag = 1)]
     pub cluster: ClusterRecord,
-    /// The revision.
+    /// The metadata store revision of the snapshot.
     #[prost(uint64, tag = 2)]
     pub revision: u64,
-    /// The highest id that a broker had taken.
+    /// The highest broker id that had been assigned.
     #[prost(uint64, tag = 3)]
     pub starts: BrokerId,
-    /// All shards by number, each with its newest manifest.
+    /// All shards, indexed by number, each with its newest manifest.
     #[prost(message, repeated, tag = 4)]
     pub shards: Vec<ShardRecord>,
-    /// The journals that continue it, beside those of later brokers. Empty if all brokers had stopped.
+    /// The journals that continue this restore point, in addition to the journals of brokers that
+    /// started later. Empty if all brokers had stopped.
     #[prost(btree_map = "uint64, message", tag = 5)]
     pub journals: BTreeMap<BrokerId, JournalRecord>,
-    /// The metadata, in the order of its keys.
+    /// The stored parts of the metadata, in key order.
     #[prost(message, repeated, tag = 6)]
     pub parts: Vec<Part>,
 }
@@ -105,7 +109,7 @@ async fn read_replica(etcd: &impl CoordinationStore) -> Result<Replica, Error> {
 }
 
 impl Point {
-    /// All of a replica but its metadata.
+    /// Creates a restore point from a replica, without the metadata parts.
     pub(super) fn of(replica: &Replica) -> Result<Self, Error> {
         let journals = replica.journals.iter();
         let journals = BTreeMap::from_iter(journals.map(|(id, (it, _))| (*id, it.clone())));
@@ -132,7 +136,8 @@ impl Point {
         })
     }
 
-    /// Whether a broker had come and gone. The owner of a shard has not, even if its journal has lost its record.
+    /// Returns whether `broker` had already left the cluster at this restore point. A shard's owner
+    /// never counts as having left, even if its journal record is lost.
     pub(crate) fn has_ended(&self, broker: BrokerId) -> bool {
         broker <= self.starts
             && !self.journals.contains_key(&broker)
@@ -148,26 +153,30 @@ impl Point {
             }
     }
 
-    /// What etcd has now, and its metadata in the order of the keys.
+    /// Reads the current state of the metadata store as a restore point. Also returns the metadata,
+    /// sorted by key.
     ///
     /// # Errors
-    /// That of the request; `Refused` if etcd has no cluster, or the record of a shard is damaged.
+    /// Returns `Refused` if the store has no cluster or a shard record is damaged, or the error of
+    /// a failed request.
     pub async fn read(etcd: &impl CoordinationStore) -> Result<(Self, Vec<Key>), Error> {
         let replica = read_replica(etcd).await?;
         let metadata = replica.metadata.iter().map(Key::of).collect();
         Ok((Self::of(&replica)?, metadata))
     }
 
-    /// Stores what etcd has now as the next point, whether or not brokers run. `None` if the cluster has no points yet,
+    /// Stores the current state of the metadata store as the next restore point, whether or not
+    /// brokers are running. Returns `None` if the cluster does not support restore points yet
     /// because it is being upgraded.
     ///
     /// # Errors
-    /// As [`Self::read`], and those of the bucket. `Refused` if etcd is older than the bucket.
+    /// Fails like [`Self::read`], or with the error of a bucket request. Returns `Refused` if the
+    /// metadata store is older than the bucket.
     pub async fn store_now(
         etcd: &impl CoordinationStore,
         bucket: &Client<impl Bucket>,
     ) -> Result<Option<PointId>, Error> {
-        // A further pass follows only if the leader has stored a point meanwhile.
+        // The loop repeats only if the leader has stored a restore point concurrently.
         loop {
             refuse_older_etcd(etcd, bucket).await?;
             let replica = read_replica(etcd).await?;
@@ -185,10 +194,10 @@ impl Point {
         }
     }
 
-    /// Stores the point with this metadata, which is in the order of its keys.
+    /// Stores the restore point with `metadata`, which must be sorted by key.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Returns the error of a failed bucket request.
     pub async fn store(
         mut self,
         bucket: &Client<impl Bucket>,
@@ -201,7 +210,7 @@ impl Point {
         self.put(bucket, id, new).await
     }
 
-    /// Stores those of its parts that are `new`, and then the point.
+    /// Stores the `new` metadata parts, and then the restore point itself.
     pub(super) async fn put(
         &self,
         bucket: &Client<impl Bucket>,
@@ -213,26 +222,29 @@ impl Point {
         bucket.put_sealed(&id.to_string(), self, false).await
     }
 
-    /// A stored point.
+    /// Loads a restore point from the bucket.
     ///
     /// # Errors
-    /// Those of the requests; `Refused` if this version does not know its format.
+    /// Returns `Refused` if this build does not support the point's format, or the error of a
+    /// failed bucket request.
     pub async fn load(bucket: &Client<impl Bucket>, id: PointId) -> Result<Self, Error> {
         let point: Self = bucket.get_sealed(&id.to_string()).await?;
         point.cluster.check_known().map(|()| point)
     }
 
-    /// The metadata of a stored point, in the order of its keys.
+    /// Loads the metadata of a stored restore point, sorted by key.
     ///
     /// # Errors
-    /// Those of the requests; `Absent` or `Damaged` only if both copies of a part are.
+    /// Returns the error of a failed bucket request. Returns `Absent` or `Damaged` only if both
+    /// copies of a part are unusable.
     pub async fn metadata(&self, bucket: &Client<impl Bucket>) -> Result<Vec<Key>, Error> {
         let parts = stream::iter(&self.parts).map(|part| part.load(bucket));
         parts.buffered(PARTS_AT_ONCE).try_concat().await
     }
 }
 
-/// Whether the files of all manifests in etcd are still there. In format 1 their owners delete them.
+/// Returns whether a restore point can be stored, which requires that the files of all manifests in
+/// the metadata store are kept. In format 1, shard owners delete those files.
 pub(super) fn is_possible(replica: &Replica) -> bool {
     replica.has_points()
         && replica
@@ -241,10 +253,10 @@ pub(super) fn is_possible(replica: &Replica) -> bool {
             .all(|(it, _)| it.keeps_files || it.restored)
 }
 
-/// The newest point, or the last one whose time is not after `at`.
+/// Returns the newest restore point, or the last point whose time is not after `at`.
 ///
 /// # Errors
-/// `Refused` if there is none; those of the requests.
+/// Returns `Refused` if there is no such point, or the error of a failed bucket request.
 pub async fn choose(bucket: &Client<impl Bucket>, at: Option<u64>) -> Result<PointId, Error> {
     let none = "the cluster has no restore point: it stores them once all its brokers are upgraded";
     match bucket.points().await?.as_slice() {
@@ -253,10 +265,10 @@ pub async fn choose(bucket: &Client<impl Bucket>, at: Option<u64>) -> Result<Poi
     }
 }
 
-/// The newest point, if its number is above `counter`.
+/// Returns the newest restore point in the bucket, if its number is above `counter`.
 ///
 /// # Errors
-/// Those of the requests.
+/// Returns the error of a failed bucket request.
 pub async fn newest_after(
     bucket: &Client<impl Bucket>,
     counter: Counter,
@@ -265,7 +277,8 @@ pub async fn newest_after(
     Ok((points.last().copied()).filter(|id| Counter::from(*id) > counter))
 }
 
-/// `Refused` if the bucket has a point that etcd has not numbered.
+/// Fails with `Refused` if the bucket has a restore point beyond the metadata store's counter,
+/// which means that the store was rolled back.
 pub(crate) async fn refuse_older_etcd(
     etcd: &impl CoordinationStore,
     bucket: &Client<impl Bucket>,

@@ -1,8 +1,10 @@
-//! Deletes expired points, and then what only they needed. It also looks for objects that the kept points have lost.
+//! The cleanup (sweep): deletes expired restore points, and then the objects that only those points
+//! needed. Also checks the retained points for lost objects.
 //!
-//! What is deleted follows from the oldest point in the bucket, not from the leader's replica. Later points never need
-//! it again, and neither does an etcd that brokers accept, so a leader may be stale or paused at any step. Only a restore
-//! or a repair can go back to older files, and each makes the inventories before it void.
+//! Deletions are derived from the oldest restore point in the bucket, not from the leader's
+//! replica. Neither a later point nor a metadata store that brokers accept can need a deleted
+//! object again, so a leader may be stale or paused at any step. Only a restore or a repair can
+//! revert to older files, and both invalidate the earlier inventories.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,14 +22,18 @@ use crate::node::Node;
 use crate::replica::record;
 use crate::store::CoordinationStore;
 
-/// Kept points whose objects one sweep looks for, evenly spread.
+/// Maximum number of retained restore points that one sweep checks for lost objects. The samples
+/// are evenly spaced.
 const SAMPLES_MAX: usize = 32;
-/// A point that is dated further ahead than this was stored with a wrong clock, milliseconds.
+/// A restore point dated more than this many milliseconds in the future was stored with a wrong
+/// clock.
 const AHEAD_MS: u64 = 86_400_000;
 
-/// One sweep by a leader whose last two points are `own`. False if it is put off.
+/// Runs one cleanup as the leader, whose last two restore points are `own`. Returns false if the
+/// cleanup was postponed.
 pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<bool, Error> {
-    // A command that holds everything may run as regularly as sweeps do.
+    // Postpone, and retry soon, while a command holds all restore points. Such a command may run on
+    // the same schedule as the sweeps.
     let held = (node.writes).run(async |files| hold::oldest(files.bucket()).await);
     if held.await? == Some(Counter::default()) {
         return Ok(false);
@@ -43,7 +49,8 @@ pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<
             return Ok(false);
         }
     };
-    // After the holds were listed, so that a repair shows in one or the other.
+    // Read the shard records after listing the holds, so that a repair is visible either as a hold
+    // or in a record.
     let (entries, _) = node.etcd.read(SHARDS).await.map_err(etcd_error)?;
     let records = entries.iter().filter_map(record::<ShardRecord>);
     let repaired = BTreeMap::from_iter(records.map(|it| (it.manifest.shard, it.repaired)));
@@ -69,8 +76,9 @@ pub(super) async fn sweep<H: Host>(node: &Node<H>, own: [PointId; 2]) -> Result<
     Ok(true)
 }
 
-/// The points that a retention from `since_ms` to `now_ms` does not need. One that is dated far ahead expires by the
-/// times of those after it, or it would stop all deleting until its date.
+/// Returns the restore points that are not needed for a retention from `since_ms` to `now_ms`. A
+/// point dated far in the future expires based on the times of its successors. Otherwise it would
+/// block all deletion until its date.
 fn expired(points: &[PointId], since_ms: u64, now_ms: u64) -> impl Iterator<Item = &PointId> {
     let mut dated = points.to_vec();
     dated.retain(|it| it.wall_ms <= now_ms + AHEAD_MS);
@@ -82,21 +90,22 @@ fn expired(points: &[PointId], since_ms: u64, now_ms: u64) -> impl Iterator<Item
 #[derive(Default)]
 struct Sweep {
     generation: u64,
-    /// The oldest point, if what it does not need may be deleted.
+    /// The oldest restore point, if the objects that it does not need may be deleted.
     floor: Option<(PointId, Point)>,
-    /// Newest first.
+    /// The restore points to check for lost objects, newest first.
     samples: Vec<(PointId, Point)>,
     deleted: u64,
-    /// Objects that were lost, and are stored again.
+    /// The names of lost objects that this sweep has stored again.
     restored: Vec<String>,
-    /// The newest sample that lacks an object, and that object.
+    /// The newest sampled restore point that lacks an object, and the name of that object.
     lack: Option<(PointId, String)>,
-    /// The newest point has lost both copies of a part.
+    /// Whether the newest restore point has lost both copies of a metadata part.
     lacks_metadata: bool,
 }
 
 impl Sweep {
-    /// Deletes the expired points. If one of the two newest is lost or damaged, it returns that one instead.
+    /// Starts a sweep by deleting the expired restore points. If one of the two newest points is
+    /// lost or damaged, returns `Err` with its id instead.
     async fn begin(
         bucket: &Client<impl Bucket>,
         [before, last]: [PointId; 2],
@@ -121,7 +130,8 @@ impl Sweep {
             .map_or(before, |it| it.at(0).min(before));
         let expired = expired(&points, since_ms, now_ms);
         if delete(bucket, expired.filter(|it| **it < kept)).await? > 0 {
-            // A deletion takes a 404 for success.
+            // List again, because a delete request treats a 404 response as success and so proves
+            // nothing.
             points = bucket.points().await?;
         }
         let held = hold::oldest(bucket).await?;
@@ -132,7 +142,7 @@ impl Sweep {
             generation,
             ..Self::default()
         };
-        // A damaged one only delays deleting, until it expires.
+        // A damaged oldest point only delays deletion until that point expires.
         if let Some(&id) = points.first().filter(is_floor) {
             sweep.floor = intact(Point::load(bucket, id).await)?.map(|it| (id, it));
         }
@@ -146,7 +156,8 @@ impl Sweep {
         Ok(Ok(sweep))
     }
 
-    /// Deletes the parts that only expired points had, and replaces a lost copy of a part with the other one.
+    /// Deletes the metadata parts that only expired restore points used, and restores a lost copy
+    /// of a part from the other copy.
     async fn metadata(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
         let parse = |name: &str| Some((Part::parse(name)?, name.to_owned()));
         let listed = list(bucket, PARTS, parse).await?;
@@ -174,8 +185,9 @@ impl Sweep {
         Ok(())
     }
 
-    /// Deletes the files that the inventories up to the oldest point rule out, and then those inventories. `repaired` has
-    /// the shards whose records can be read, each with the epoch of its last repair.
+    /// Deletes the shard files that are obsolete according to the inventories up to the oldest
+    /// restore point, and then deletes those inventories. `repaired` maps each shard with a
+    /// readable record to the epoch of its last repair.
     async fn shards<B: Bucket + 'static>(
         &mut self,
         files: &Files<B>,
@@ -207,7 +219,8 @@ impl Sweep {
                 .remove(&shard)
                 .filter(|it| it.manifest.epoch >= repaired);
             let rule = needed.as_ref().zip(floor.shards.get(shard as usize));
-            // Revisions begin anew if the keys of a stopped cluster are copied to another etcd. Epochs do not.
+            // Also compare epochs: revisions restart if the keys of a stopped cluster are copied to
+            // another etcd, but epochs do not.
             let rule = rule.filter(|(needed, kept)| needed.manifest.epoch <= kept.manifest.epoch);
             let is_orphan = |file| {
                 rule.is_some_and(|(needed, kept)| {
@@ -235,7 +248,7 @@ impl Sweep {
             let lacks = lacks.filter_map(|(name, file)| Some((users.get(&file)?.1, name)));
             self.lack = self.lack.take().max(lacks.max());
         }
-        // Another leader may have let the point expire meanwhile.
+        // Another leader may have deleted the restore point as expired in the meantime.
         if let Some((id, _)) = &self.lack
             && !has(bucket, &id.to_string()).await?
         {

@@ -1,4 +1,4 @@
-//! Stores a node's replica as the next point.
+//! Stores a node's metadata replica as the next restore point.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,39 +14,43 @@ use crate::node::{End, Node, RETRY_MS, note};
 use crate::store::{Check, CoordinationStore};
 use crate::tasks::Limit;
 
-/// A start looks for a point among so many of the last numbers before it lists all.
+/// A starting broker first looks for a restore point among this many recent numbers, before it
+/// lists all points.
 const RECENT: u64 = 16;
 
-/// A point that this node has stored.
+/// A restore point that this node has stored.
 pub(super) struct Written {
     pub(super) id: PointId,
     pub(super) point: Point,
     ranges: Ranges,
-    /// The point before it has the same state.
+    /// Whether the previous restore point has the same state.
     is_repeat: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Writer {
-    /// Oldest first.
+    /// The last two restore points that this node stored, oldest first.
     last_two: RefCell<[Option<Rc<Written>>; 2]>,
     turn: Limit,
 }
 
 impl Writer {
-    /// The last two points of this node, oldest first. Nothing is deleted without them.
+    /// Returns the last two restore points that this node stored, oldest first. Nothing is deleted
+    /// until both exist.
     pub(super) fn last_two(&self) -> Option<[Rc<Written>; 2]> {
         let [before, last] = self.last_two.borrow().clone();
         Some([before?, last?])
     }
 
-    /// Has two points stored that share nothing with earlier ones.
+    /// Forgets the stored restore points, so that two new points are stored that share no metadata
+    /// parts with earlier points.
     pub(super) fn forget(&self) {
         self.last_two.take();
     }
 }
 
-/// Stores a point, unless the last two have the present state. Two, so that either may be lost.
+/// Stores a restore point, unless the last two points already have the current state. Two points
+/// are stored so that either may be lost.
 pub(crate) async fn store<H: Host>(node: &Node<H>) -> Result<(), Error> {
     while !node.points.writer.turn.run(1, attempt(node)).await? {
         node.sleep(RETRY_MS).await;
@@ -54,13 +58,15 @@ pub(crate) async fn store<H: Host>(node: &Node<H>) -> Result<(), Error> {
     Ok(())
 }
 
-/// False if the replica is not fit for a point yet.
+/// Makes one attempt to store a restore point. Returns false if the replica is not ready for a
+/// point yet.
 async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
     let (writer, (counter, revision)) = (&node.points.writer, node.replica.borrow().counter);
     if !is_possible(&node.replica.borrow()) {
         return Ok(false);
     }
-    // Only consecutive points share parts, so a part that one point lacks is in no later one.
+    // Only consecutive restore points share metadata parts, so a part that one point omits is never
+    // used by a later point.
     let [_, last] = writer.last_two.borrow().clone();
     let last = last.filter(|it| counter == it.id.into());
     let id = counter.next().at(node.clock().wall_ms());
@@ -73,7 +79,8 @@ async fn attempt<H: Host>(node: &Node<H>) -> Result<bool, Error> {
         return Ok(true);
     }
 
-    // First, or the counter of an etcd that was rolled back would catch up.
+    // Check for a newer point before incrementing the counter. Otherwise the counter of a
+    // rolled-back metadata store would catch up and hide the rollback.
     if let Some(newer) = newer_point(node, counter).await? {
         if Counter::read(&node.etcd).await? < newer.into() {
             node.end(End::Fenced(unknown_point(newer)));
@@ -107,8 +114,8 @@ async fn newer_point<H: Host>(node: &Node<H>, than: Counter) -> Result<Option<Po
     list.await
 }
 
-/// Returns when the bucket has a point that this broker's journal continues. A cluster that is being upgraded gets its
-/// first one from the leader.
+/// Waits until the bucket has a restore point that this broker's journal continues, and stores a
+/// point if needed. A cluster that is being upgraded gets its first point from the leader.
 pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
     let ensure = async || {
         let (counter, _) = node.replica.borrow().counter;
@@ -123,7 +130,8 @@ pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
     let mut failure = None;
     while is_possible(&node.replica.borrow()) {
         match ensure().await {
-            // A damaged record must not stop the other shards. The leader reports it.
+            // A damaged shard record must not block the other shards. The leader reports the
+            // damage.
             Ok(true) | Err(Error::Refused(_)) => return,
             Ok(false) => {}
             Err(error) => {
@@ -132,7 +140,8 @@ pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
                     "find or store a restore point",
                     Some(error.to_string()),
                 );
-                // If it cannot reach the bucket, this write costs it the lease, and others get its shards.
+                // Probe the journal: if the bucket is unreachable, this write stalls, the broker
+                // gives up its lease, and other brokers get its shards.
                 node.journal.probe(node.now());
             }
         }
@@ -140,7 +149,8 @@ pub(crate) async fn store_first<H: Host>(node: &Node<H>) {
     }
 }
 
-/// Stores a point that needs no journal of this broker, unless another broker stays to do that.
+/// Stores a final restore point that does not need this broker's journal, unless another broker
+/// remains to store that point.
 pub(crate) async fn store_last<H: Host>(node: &Node<H>) -> Result<(), Error> {
     let me = node.me.get();
     node.until(|replica| !replica.brokers.contains_key(&me))

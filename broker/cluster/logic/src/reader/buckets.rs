@@ -1,4 +1,5 @@
-//! Finds journals. While `journalUrl` is being changed, a cluster has them in two buckets.
+//! Locates the journals of a cluster. While `journalUrl` is being changed, the journals are spread
+//! over two buckets.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,15 @@ use crate::BrokerId;
 use crate::format::{ClusterRecord, JournalRecord, Kind};
 use crate::journal::WINDOW;
 
-/// The buckets that may have journals of a cluster.
+/// The buckets that may contain journals of a cluster.
 pub(crate) struct Buckets<'a, B> {
     storage: &'a Client<B>,
-    /// That of [`ClusterRecord::journal_url`].
+    /// The bucket of [`ClusterRecord::journal_url`], which the cluster was created with.
     founding: Option<&'a Client<B>>,
 }
 
-/// The record of a journal that only a bucket knows.
+/// Creates a placeholder record for a journal that exists in a bucket but has no record in the
+/// metadata store.
 fn unknown(broker: BrokerId, in_storage: bool) -> JournalRecord {
     JournalRecord {
         name: format!("broker {broker}"),
@@ -27,7 +29,8 @@ fn unknown(broker: BrokerId, in_storage: bool) -> JournalRecord {
 }
 
 impl<'a, B: Bucket> Buckets<'a, B> {
-    /// `journal` counts only if the cluster has a journal bucket.
+    /// Selects the cluster's buckets. `journal` is used only if the cluster has a separate journal
+    /// bucket.
     pub(crate) fn new(
         cluster: &ClusterRecord,
         storage: &'a Client<B>,
@@ -37,19 +40,21 @@ impl<'a, B: Bucket> Buckets<'a, B> {
         Self { storage, founding }
     }
 
-    /// The bucket of a journal, by its [`JournalRecord::in_storage`].
+    /// Returns the bucket of a journal, given its [`JournalRecord::in_storage`].
     pub(crate) fn of(&self, in_storage: bool) -> &'a Client<B> {
         self.founding
             .filter(|_| !in_storage)
             .unwrap_or(self.storage)
     }
 
-    /// Each bucket, and whether it is the storage, which comes first.
+    /// Returns each bucket with a flag that is true for the storage bucket. The storage bucket
+    /// comes first.
     pub(crate) fn all(&self) -> impl Iterator<Item = (&'a Client<B>, bool)> {
         std::iter::once((self.storage, true)).chain(self.founding.map(|it| (it, false)))
     }
 
-    /// The journals of the brokers after `known`, from their beginning.
+    /// Finds the journals of all brokers with an id above `known`, and returns records that cover
+    /// each journal from its start.
     pub(crate) async fn after(
         &self,
         known: BrokerId,
@@ -65,8 +70,8 @@ impl<'a, B: Bucket> Buckets<'a, B> {
         Ok(journals)
     }
 
-    /// What the record of a journal had, by its last object. `None` if the journal has a fence or no object: brokers
-    /// remove a record only then.
+    /// Reconstructs a journal's record from the journal's last object. Returns `None` if the
+    /// journal is fenced or empty, the only cases in which brokers delete a record.
     pub(crate) async fn rebuild_record(
         &self,
         cluster: &ClusterRecord,
@@ -74,7 +79,8 @@ impl<'a, B: Bucket> Buckets<'a, B> {
     ) -> Result<Option<JournalRecord>, Error> {
         for (bucket, in_storage) in self.all() {
             let numbers = list(bucket, broker, 0).await?;
-            // Less than a window of objects can follow a fence.
+            // Fewer than `WINDOW` objects can follow a fence, so only the tail needs to be
+            // searched.
             let tail = || numbers.iter().rev().copied().take(WINDOW as usize);
             if find(bucket, broker, tail(), |it| it.kind() == Kind::Fence)
                 .await?
@@ -83,7 +89,8 @@ impl<'a, B: Bucket> Buckets<'a, B> {
                 return Ok(None);
             }
             if let Some(last) = find(bucket, broker, tail(), |_| true).await? {
-                // No object may have stated the last round yet, whose objects are deleted all the same.
+                // The last upload round may not be recorded in any object yet, although its objects
+                // are already deleted.
                 let listed = numbers.first().copied().unwrap_or(0);
                 return Ok(Some(JournalRecord {
                     first: last.first.max(listed),

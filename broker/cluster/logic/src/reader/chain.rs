@@ -1,7 +1,8 @@
-//! Reads and fences the numbered objects that a journal has in one store.
+//! Reads and fences the chain of numbered objects that a journal has in one store.
 //!
-//! A number without an object is either the chain's end or a loss. It is a loss if anything states that more objects
-//! were committed: the journal's record or its [`Detour`], a later object, or a fence.
+//! A number without an object is either the end of the chain or a loss. It is a loss if any source
+//! records that more objects were committed: the journal's record, its [`Detour`], a later object,
+//! or a fence.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,45 +17,50 @@ use crate::BrokerId;
 use crate::format::{Detour, JournalObject, JournalRecord, Kind, journal_name};
 use crate::journal::WINDOW;
 
-/// Objects of a journal that are read at once, if they are small. The first ones tell.
+/// Maximum number of journal objects that are read concurrently. The actual number depends on the
+/// size of the objects read so far.
 const READS_MAX: u64 = 64;
-/// Rows that one request asks a database for.
+/// Maximum number of rows per range request to a database.
 const RANGE_ROWS: usize = 1024;
-/// Bytes at which its answer ends.
+/// Size in bytes at which the response to a range request is cut off.
 const RANGE_BYTES: u64 = 8 << 20;
 
-/// What the store has at a number.
+/// The content that the store has under one object number.
 enum Slot {
     Data(JournalObject, Vec<BlockHeader>),
     Fence,
     Damaged,
 }
 
-/// A pass over one chain.
+/// A reader for the chain of journal objects in one store.
 pub(super) struct Chain {
     broker: BrokerId,
-    /// The store, unless it is the journal's bucket.
+    /// The URL of the fast store, or `None` if the chain is in the journal's bucket.
     url: Option<String>,
-    /// The objects from this one on were abandoned, or are given up.
+    /// Objects from this number on were abandoned by the writer or are declared lost.
     limit: Option<u64>,
-    /// The bucket has the manifests of the rows before this one, or later ones.
+    /// For all rows below this number, the bucket has the same or newer manifests.
     restated: u64,
-    /// A write of this pass has met the row with this number before it was read.
+    /// The number of a fence row that this reader has confirmed as durable, by a conflicting write
+    /// before reading it.
     confirmed: Option<u64>,
-    /// What the last object in `contents` states.
+    /// The fast store state that the last object in `contents` records.
     pub(super) detour: Option<Detour>,
     memory_bytes: u64,
-    /// Bytes of the largest object so far.
+    /// The size in bytes of the largest object read so far.
     largest: u64,
-    /// The objects before this one are in `contents`, or in `losses`.
+    /// All objects below this number are accounted for in `contents` or in `losses`.
     end: u64,
-    /// What was read from `end` on. It has less than a window of data: a later object shows that `end` was committed.
+    /// The objects that were read from `end` on. These are fewer than `WINDOW` data objects,
+    /// because a later object would prove that `end` was committed.
     ahead: BTreeMap<u64, Slot>,
-    /// The highest values that the record or any object states.
+    /// The highest `committed`, `first` and `stamp` values found in the journal record or in any
+    /// object.
     committed: u64,
     first: u64,
     stamp: u64,
-    /// The record's manifests are as of so many objects. These are their shards and epochs.
+    /// The number of objects that the record's manifests cover, and the shard and epoch of each of
+    /// those manifests.
     published: (u64, BTreeSet<(u32, u64)>),
     pub(super) keeps_metadata: bool,
     pub(super) contents: Contents,
@@ -62,7 +68,8 @@ pub(super) struct Chain {
 }
 
 impl Chain {
-    /// Begins at the record's first object. It reads about half of `memory_bytes` ahead.
+    /// Creates a reader that starts at the record's first object, and reads ahead about half of
+    /// `memory_bytes`.
     pub(super) fn new(broker: BrokerId, record: &JournalRecord, memory_bytes: u64) -> Self {
         let (mut contents, mut published) = (Contents::default(), BTreeSet::new());
         for manifest in &record.manifests {
@@ -82,7 +89,8 @@ impl Chain {
             largest: 0,
             end: record.first,
             ahead: BTreeMap::new(),
-            // Format 1 states no count, but each of its rounds has committed an object after the cut.
+            // Format 1 records no committed count, but each of its upload rounds committed at least
+            // one object after `first`.
             committed: (record.committed).max(record.first + u64::from(record.first > 0)),
             first: record.first,
             stamp: 0,
@@ -93,7 +101,7 @@ impl Chain {
         }
     }
 
-    /// A pass over the rows of a detour of this journal.
+    /// Creates a reader for this journal's rows in the fast store.
     pub(super) fn of_rows(&self, detour: &Detour) -> Self {
         let record = JournalRecord {
             first: detour.first,
@@ -110,12 +118,13 @@ impl Chain {
         }
     }
 
-    /// The number at which the chain ends, as far as it was read.
+    /// Returns the number at which the chain ends, as far as it has been read.
     pub(super) fn end(&self) -> u64 {
         self.end
     }
 
-    /// Whether it was read to an end that cannot move.
+    /// Returns whether the chain has been read to a final end: a durable fence or the recorded
+    /// limit.
     pub(super) fn has_ended(&self) -> bool {
         let is_durable = self.url.is_none() || self.confirmed == Some(self.end);
         self.limit
@@ -126,17 +135,18 @@ impl Chain {
         matches!(self.ahead.get(&self.end), Some(Slot::Fence))
     }
 
-    /// All objects before the end that cannot be read.
+    /// Returns all unreadable objects before the end of the chain.
     pub(super) fn losses(&self) -> &[Loss] {
         &self.losses
     }
 
-    /// The losses that no later round has made up for.
+    /// Returns the losses that no later upload round has made irrelevant.
     pub(super) fn gaps(&self) -> impl Iterator<Item = &Loss> {
         self.losses.iter().filter(|it| it.numbers.end > self.first)
     }
 
-    /// Whether this pass has read more objects than another pass with the same beginning.
+    /// Returns whether this reader has read more intact objects than `other`, which started at the
+    /// same number.
     pub(super) fn has_more_than(&self, other: &Self) -> bool {
         let lost = |chain: &Self| -> u64 {
             chain
@@ -148,19 +158,21 @@ impl Chain {
         self.end - lost(self) > other.end - lost(other)
     }
 
-    /// Whether one gap reaches from this number to the end.
+    /// Returns whether all objects from `number` to the end of the chain are missing.
     pub(super) fn lacks_all_from(&self, number: u64) -> bool {
         self.gaps()
             .any(|it| !it.is_damaged && it.numbers.start <= number && it.numbers.end == self.end)
     }
 
-    /// Counts all that was not read as lost. An open chain may have had more than is stated.
+    /// Declares all unread objects lost. An open chain may have had more objects than its recorded
+    /// count.
     pub(super) fn give_up(&mut self) {
         self.lose(self.committed.max(self.end + 1), false);
         self.limit = Some(self.end);
     }
 
-    /// Reads on to the present end, also past losses. After an error a further call goes on from there.
+    /// Reads up to the chain's current end, skipping lost objects. After an error, the next call
+    /// resumes at the same position.
     pub(super) async fn read(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
         while self.limit.is_none_or(|limit| self.end < limit) {
             self.read_listed(bucket).await?;
@@ -171,7 +183,8 @@ impl Chain {
         Ok(())
     }
 
-    /// Takes as many objects from the front of `listed` as one request gives intact. A bucket has no such request.
+    /// Reads the leading objects of `listed` with one range request, and removes the intact ones
+    /// from `listed`. Only databases support range requests.
     async fn read_range(
         &self,
         store: &Client<impl Bucket>,
@@ -185,15 +198,16 @@ impl Chain {
         let bytes = RANGE_BYTES.min(self.memory_bytes / 4);
         let rows = store.retry(async || store.0.get_range(&first, &last, bytes).await);
         let intact = rows.await?.into_iter().map_while(|(_, stored)| {
-            // The checksums cover the name, so any other row ends the run too.
+            // The checksums cover the name, so an unexpected row also ends the sequence.
             let object = JournalObject::read(&name(listed.first()), &stored).ok()?;
             Some((listed.pop_first()?, object))
         });
         Ok(intact.collect())
     }
 
-    /// A list may lack an object that is stored while it is made. So it proves the loss only of objects that were known
-    /// to be committed before, and this returns early when it takes another list.
+    /// Lists the chain and reads the listed objects. A listing may miss an object that is stored
+    /// concurrently, so it proves a loss only for objects that were already known to be committed.
+    /// Returns early when another listing is needed.
     async fn read_listed(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
         let (broker, known) = (self.broker, self.committed);
         let mut listed = list(bucket, broker, self.end).await?.split_off(&self.end);
@@ -204,7 +218,8 @@ impl Chain {
             let range = self.read_range(bucket, &mut listed).await?;
             let fitting = (self.memory_bytes / 2).checked_div(self.largest);
             let at_once = fitting.map_or(WINDOW, |it| it.clamp(WINDOW / 2, READS_MAX)) as usize;
-            // Far enough that few pauses are left, and near enough to follow a change of the sizes.
+            // Choose a batch large enough to keep requests in flight, and small enough to adapt
+            // when object sizes change.
             let count = match (range.is_empty(), fitting) {
                 (false, _) => 0,
                 (true, None) => at_once,
@@ -234,7 +249,8 @@ impl Chain {
         Ok(())
     }
 
-    /// Notes what an object states about its journal. That holds whether or not the object itself was committed.
+    /// Records the counters that an object carries about its journal. They are valid whether or not
+    /// the object itself was committed.
     fn inspect(&mut self, number: u64, object: JournalObject) -> Slot {
         self.committed = self.committed.max(object.committed);
         self.first = self.first.max(object.first);
@@ -251,13 +267,14 @@ impl Chain {
         }
     }
 
-    /// Moves the end over what was read. Up to `certain`, an object that was not read is lost.
+    /// Advances `end` over the objects that were read. A missing object below `certain` counts as
+    /// lost.
     fn advance(&mut self, certain: u64) {
         while !self.is_fenced() || self.end < self.committed {
             match self.ahead.remove(&self.end) {
                 Some(Slot::Data(object, headers)) => self.take(object, headers),
                 Some(Slot::Damaged) => self.lose(self.end + 1, true),
-                // A take-over of format 1 has put it in the place of a lost object.
+                // A takeover in format 1 has put this fence in the place of a lost object.
                 Some(Slot::Fence) => self.lose(self.end + 1, false),
                 None if self.end < certain => {
                     let next = self.ahead.keys().next();
@@ -308,18 +325,20 @@ impl Chain {
         self.end += 1;
     }
 
-    /// Ends a chain that was just read, unless it has ended, and reads it up to there.
+    /// Fences a chain that was just read, unless it is already fenced, and reads it up to the
+    /// fence.
     ///
-    /// A writer that is still running takes numbers as fast as they are tried. So a whole window is tried at once, and a
-    /// further fence is put ever farther ahead, where the writer has to stop.
+    /// A writer that is still running takes numbers as fast as the reader tries them. The reader
+    /// therefore tries a whole window at once, and puts an extra fence increasingly far ahead,
+    /// where the writer must stop.
     pub(super) async fn fence_at_end(&mut self, bucket: &Client<impl Bucket>) -> Result<(), Error> {
         let mut reach = WINDOW + 1;
         while !self.has_ended() {
             let (broker, end) = (self.broker, self.end);
             let fence = JournalObject::fence(end, self.stamp);
             if self.is_fenced() {
-                // A database shows rows that no standby has, and a fail-over would take such a fence away. A write
-                // that meets it is answered only when it is replicated.
+                // PostgreSQL shows rows that no standby has yet, so a failover could remove this
+                // fence. A conflicting write returns only after the fence is replicated.
                 create_fence(bucket, broker, end, &fence).await?;
                 self.ahead.remove(&end);
                 self.confirmed = Some(end);

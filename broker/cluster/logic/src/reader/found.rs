@@ -1,4 +1,5 @@
-//! What a journal has of a shard, and how that becomes segments and a manifest.
+//! The data of one shard that was found in a journal, and its conversion into segments and a
+//! manifest.
 
 use std::collections::VecDeque;
 
@@ -9,14 +10,16 @@ use vela_object_store::{Bucket, Error};
 use crate::files::Files;
 use crate::format::Manifest;
 
-/// What a journal has of one epoch of a shard. In its methods, `recorded` stands in if the journal has no manifest.
+/// The data of one shard epoch that was found in a journal. The methods use their `recorded`
+/// argument if the journal has no manifest.
 #[derive(Clone, Debug, Default)]
 pub struct Found {
-    /// The epoch.
+    /// The shard's ownership epoch.
     pub epoch: u64,
-    /// The newest manifest.
+    /// The newest manifest found in the journal.
     pub manifest: Option<Manifest>,
-    /// The later blocks with their numbers, in order and without padding. After a loss some may be missing.
+    /// The blocks after the manifest, with their sequence numbers, in order and without padding.
+    /// Some may be missing if journal objects were lost.
     pub blocks: VecDeque<(u64, Bytes)>,
 }
 
@@ -25,13 +28,14 @@ impl Found {
         let covered = self.blocks.partition_point(|it| it.0 <= manifest.last);
         self.blocks.drain(..covered);
         self.manifest = Some(Manifest {
-            // A slice would keep the whole object in memory.
+            // Copy the bytes, because a slice would keep the whole journal object in memory.
             ledger_mark: Bytes::copy_from_slice(&manifest.ledger_mark),
             ..manifest.clone()
         });
     }
 
-    /// Adds what a detour has. Its blocks may lie between those of the bucket.
+    /// Merges in the data from the fast store's rows. Those blocks may be interleaved with the
+    /// blocks from the bucket.
     pub(super) fn add_rows(&mut self, rows: &Self) {
         let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);
         let later = rows.blocks.iter().filter(|(seq, _)| *seq > uploaded);
@@ -39,35 +43,37 @@ impl Found {
         blocks.sort_by_key(|(seq, _)| *seq);
         blocks.dedup_by_key(|(seq, _)| *seq);
         self.blocks = blocks.into();
-        // Only the record that a restore leaves can be ahead of the rows.
+        // A manifest can be ahead of the rows only if it comes from the journal record that a
+        // restore left behind.
         if let Some(manifest) = rows.manifest.as_ref().filter(|it| it.last >= uploaded) {
             self.set_manifest(manifest);
         }
     }
 
-    /// The last block that is known to be committed.
+    /// Returns the sequence number of the last block that is known to be committed.
     pub fn last(&self) -> u64 {
         let uploaded = self.manifest.as_ref().map_or(0, |it| it.last);
         uploaded.max(self.blocks.back().map_or(0, |(seq, _)| *seq))
     }
 
-    /// The blocks that follow block `last` without a gap.
+    /// Returns the blocks that follow block `last` without a gap.
     fn consecutive(&self, last: u64) -> impl Iterator<Item = &Bytes> {
         let later = self.blocks.iter().filter(move |(seq, _)| *seq > last);
         let numbered = later.zip(last + 1..);
         numbered.map_while(|((seq, block), wanted)| (*seq == wanted).then_some(block))
     }
 
-    /// The first block that is missing although a later one is there.
+    /// Returns the first missing block if there is a gap, that is, if a later block exists.
     pub fn missing_block(&self, recorded: &Manifest) -> Option<u64> {
         let last = self.manifest.as_ref().unwrap_or(recorded).last;
         Some(last + self.consecutive(last).count() as u64 + 1).filter(|next| *next < self.last())
     }
 
-    /// Uploads the blocks before the first missing one as segments, and returns the manifest that has them.
+    /// Uploads the blocks before the first gap as segments, and returns the manifest that includes
+    /// them.
     ///
     /// # Errors
-    /// That of a request.
+    /// Returns the error of a failed bucket request.
     pub async fn upload<B: Bucket + 'static>(
         &self,
         files: &Files<B>,

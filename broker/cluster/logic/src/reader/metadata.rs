@@ -1,4 +1,4 @@
-//! Metadata as a restore point and any number of journals have it together.
+//! Reconstructs the metadata from a restore point and any number of journals.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,21 +7,24 @@ use bytes::Bytes;
 
 use crate::format::MetadataPart;
 
-/// All metadata as of one revision, and later changes. Of each key the highest revision counts.
+/// A metadata snapshot at one revision, plus later changes. For each key, the highest revision
+/// wins.
 #[derive(Clone, Debug, Default)]
 pub struct MetadataLog {
-    /// A key that is not listed did not exist at this revision.
+    /// The revision of the snapshot. A key that is not in `keys` did not exist at this revision.
     base: u64,
-    /// Each with its value unless it was deleted, and a revision at which that held.
+    /// Each key with its value, or `None` if it was deleted, and a revision at which the key had
+    /// that state.
     keys: BTreeMap<String, (Option<Bytes>, u64)>,
-    /// The revisions whose changes are known: after the first of a pair, and up to the second.
+    /// The revision ranges whose changes are known. Each range excludes its start and includes its
+    /// end.
     spans: Vec<(u64, u64)>,
-    /// A batch whose last part has not come yet.
+    /// An incomplete batch of changes, whose last part has not been read yet.
     open: Option<MetadataPart>,
 }
 
 impl MetadataLog {
-    /// All keys as of a revision.
+    /// Creates a log from a snapshot of all keys at `revision`.
     pub fn at(revision: u64, keys: impl IntoIterator<Item = (String, Bytes)>) -> Self {
         let row = |(key, value)| (key, (Some(value), revision));
         Self {
@@ -31,9 +34,9 @@ impl MetadataLog {
         }
     }
 
-    /// Takes the next part of a journal. A batch counts only when it is complete.
+    /// Adds the next batch part from a journal. A batch takes effect only once it is complete.
     pub(crate) fn add(&mut self, mut part: MetadataPart) {
-        // A slice would keep the whole object in memory.
+        // Copy the values, because a slice would keep the whole journal object in memory.
         for value in part.changes.iter_mut().filter_map(|it| it.value.as_mut()) {
             *value = Bytes::copy_from_slice(value);
         }
@@ -59,7 +62,8 @@ impl MetadataLog {
         });
     }
 
-    /// Adds what another one knows of the same etcd. The order of merges does not matter.
+    /// Merges another log of the same metadata store into this log. The order of merges does not
+    /// matter.
     pub fn merge(&mut self, other: Self) {
         if other.base > self.base {
             self.keys.retain(|_, (_, revision)| *revision > other.base);
@@ -78,7 +82,8 @@ impl MetadataLog {
         }
     }
 
-    /// The first revisions whose changes are unknown, although later ones are known.
+    /// Returns the first gap: a range of revisions whose changes are unknown although later changes
+    /// are known.
     pub fn missing(&self) -> Option<Range<u64>> {
         let (mut spans, mut known) = (self.spans.clone(), self.base);
         spans.sort_unstable();
@@ -91,7 +96,7 @@ impl MetadataLog {
         None
     }
 
-    /// The keys that exist in the end, in order.
+    /// Returns the keys that exist after all changes, in sorted order.
     pub fn into_keys(self) -> Vec<(String, Bytes)> {
         let rows = self.keys.into_iter();
         Vec::from_iter(rows.filter_map(|(key, (value, _))| Some((key, value?))))

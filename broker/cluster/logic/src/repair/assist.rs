@@ -1,4 +1,4 @@
-//! A broker's part in a repair.
+//! The broker's side of `vela repair`: executing the requests of the repair command.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -14,7 +14,7 @@ use crate::rounds;
 use crate::shard::Shard;
 use crate::store::{Check, CoordinationStore, Op};
 
-/// Carries out each request, and says so.
+/// Executes each request of a repair command, and acknowledges it in the metadata store.
 pub(crate) async fn assist<H: Host>(node: Rc<Node<H>>) {
     loop {
         node.until(|replica| replica.repair.is_some()).await;
@@ -28,13 +28,13 @@ pub(crate) async fn assist<H: Host>(node: Rc<Node<H>>) {
                 revision.to_string().into(),
                 Some(lease),
             )];
-            // The monitor reports a failure.
+            // `Monitor` reports a failed request, so just retry.
             while node.etcd.commit(&is_current, &answer).await.is_err() {
                 node.sleep(RETRY_MS).await;
             }
             std::future::pending::<()>().await;
         };
-        // An answer ends with its lease.
+        // The acknowledgment key is deleted with its lease, so start over when the lease changes.
         let is_over = |replica: &Replica| replica.repair != asked || node.lease.id.get() != lease;
         select(pin!(node.until(is_over)), pin!(work)).await;
     }
@@ -64,7 +64,7 @@ async fn carry_out<H: Host>(node: &Node<H>, request: &Request) {
     }
 }
 
-/// Returns when the shard has another checkpoint, or is closed.
+/// Requests checkpoints until the shard has stored a new checkpoint or is closed.
 async fn save<H: Host>(node: &Node<H>, shard: Rc<Shard>) {
     let before = shard.manifest().checkpoint;
     while shard.manifest().checkpoint == before && !shard.is_closed() {

@@ -1,4 +1,5 @@
-//! The objects that belong to no shard: the marks of the buckets, the restore points, and the journals that have ended.
+//! Checks and repairs the objects that belong to no shard: the buckets' cluster markers, the
+//! restore points, and closed journals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,16 +18,17 @@ use crate::replica::Replica;
 use crate::store::CoordinationStore;
 use crate::{BrokerId, generation, reader, rollback};
 
-/// Such an object that is lost or damaged.
+/// A lost or damaged object that belongs to no shard.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum Flaw {
     StorageMark,
     JournalMark,
-    /// These points cannot be restored. Without any, the cluster has no point.
+    /// These restore points cannot be restored. An empty list means that the cluster has no restore
+    /// point.
     Points(Vec<PointId>),
-    /// One copy of some metadata.
+    /// One of the two copies of a restore point's metadata part.
     Copy(Part),
-    /// It may be the fence.
+    /// An object of a closed journal, which may be the journal's fence.
     Ended {
         in_storage: bool,
         place: (BrokerId, u64),
@@ -35,7 +37,7 @@ pub(super) enum Flaw {
 
 type Flaws = Vec<(Flaw, String)>;
 
-/// The newest restore point that can be read.
+/// Returns the newest readable restore point.
 pub(super) async fn newest_point(storage: &Client<impl Bucket>) -> Result<Option<Point>, Error> {
     for id in storage.points().await?.into_iter().rev() {
         if let Ok(point) = or_loss(Point::load(storage, id).await)? {
@@ -45,7 +47,8 @@ pub(super) async fn newest_point(storage: &Client<impl Bucket>) -> Result<Option
     Ok(None)
 }
 
-/// What is wrong with the mark of a bucket. `Refused` if it is that of another cluster.
+/// Returns a description of the problem with a bucket's cluster marker, if any. Fails with
+/// `Refused` if the marker belongs to another cluster.
 pub(super) async fn check_mark(
     bucket: &Client<impl Bucket>,
     setting: &str,
@@ -64,7 +67,8 @@ pub(super) async fn check_mark(
     }
 }
 
-/// Whether a bucket without a mark is the cluster's. In any other, all would seem lost.
+/// Returns whether a bucket without a cluster marker still belongs to this cluster. In the wrong
+/// bucket, all objects would appear lost.
 async fn is_recognised(storage: &Client<impl Bucket>, replica: &Replica) -> Result<bool, Error> {
     if let Some(point) = newest_point(storage).await? {
         return Ok(point.cluster.id == replica.cluster.0.id);
@@ -83,7 +87,8 @@ async fn is_recognised(storage: &Client<impl Bucket>, replica: &Replica) -> Resu
     Ok(false)
 }
 
-/// Refuses a bucket that is not the cluster's, and returns what is wrong with its mark.
+/// Rejects a storage bucket that does not belong to the cluster. Otherwise returns the problem with
+/// its cluster marker, if any.
 pub(super) async fn check_storage(
     storage: &Client<impl Bucket>,
     replica: &Replica,
@@ -97,7 +102,8 @@ pub(super) async fn check_storage(
     }
 }
 
-/// Whether a bucket lacks the last two points that etcd has numbered. One may be on its way.
+/// Returns whether the bucket lacks the last two restore points that the metadata store has
+/// counted. One missing point is normal, because it may still be uploading.
 pub(super) async fn is_behind(
     storage: &Client<impl Bucket>,
     replica: &Replica,
@@ -112,14 +118,15 @@ pub(super) async fn is_behind(
     Ok(next < replica.counter.0)
 }
 
-/// The newest manifest of a shard in etcd.
+/// Returns the newest manifest of a shard in the metadata store.
 fn published(replica: &Replica, shard: u32) -> Option<&Manifest> {
     let (record, _) = replica.shard(shard)?;
     Some(record.newest(replica.journals.get(&record.owner).map(|(it, _)| it)))
 }
 
-/// Refuses a bucket that has none of the checkpoints which owners have stored between two looks at etcd. A copy has the
-/// cluster's mark too, and all that is newer than it would seem lost.
+/// Rejects a bucket that has none of the checkpoints that shard owners stored between two reads of
+/// the metadata store. Such a bucket is a stale copy: it has the cluster's marker, but all newer
+/// objects would appear lost.
 pub(super) async fn refuse_copy(
     storage: &Client<impl Bucket>,
     before: &Replica,
@@ -144,7 +151,8 @@ pub(super) async fn refuse_copy(
     })
 }
 
-/// Refuses stores that do not belong together, and returns what is wrong with their marks.
+/// Rejects stores that do not belong to the same cluster. Otherwise returns the problems with the
+/// buckets' cluster markers.
 pub(super) async fn check_stores(
     access: &Access<impl Bucket, impl CoordinationStore>,
     replica: &Replica,
@@ -168,7 +176,7 @@ pub(super) async fn check_stores(
     Ok(flaws)
 }
 
-/// Reads these points, and both copies of their metadata.
+/// Verifies the restore points `ids`, including both copies of their metadata.
 pub(super) async fn check_points(
     storage: &Client<impl Bucket>,
     ids: &[PointId],
@@ -201,7 +209,7 @@ pub(super) async fn check_points(
             }
         }
     }
-    // The others have expired meanwhile.
+    // Ignore restore points that have expired during the check.
     let kept = storage.points().await?;
     found.retain(|(id, ..)| id.is_some_and(|id| kept.contains(&id)));
     Ok(found
@@ -210,14 +218,14 @@ pub(super) async fn check_points(
         .collect())
 }
 
-/// Reads all points, and the journals that have ended.
+/// Verifies all restore points and all closed journals.
 pub(super) async fn check_history(
     access: &Access<impl Bucket, impl CoordinationStore>,
     replica: &Replica,
 ) -> Result<Flaws, Error> {
     let points = access.storage.points().await?;
     let mut flaws = check_points(&access.storage, &points).await?;
-    // The first point may be on its way.
+    // The first restore point may still be uploading.
     if points.is_empty() && replica.counter.0.number > 1 {
         flaws.push((
             Flaw::Points(points),
@@ -228,7 +236,8 @@ pub(super) async fn check_history(
     Ok(flaws)
 }
 
-/// Reads what is left of the journals that have no record.
+/// Verifies the remaining objects of closed journals, which no longer have a record in the metadata
+/// store.
 pub(super) async fn check_ended(
     access: &Access<impl Bucket, impl CoordinationStore>,
     replica: &Replica,
@@ -257,7 +266,7 @@ async fn check_ended_in(
     };
     let mut reads = stream::iter(ended).map(read).buffered(READS_AT_ONCE);
     while let Some((flaw, outcome)) = reads.next().await {
-        // The leader deletes all but the fences.
+        // A missing object is normal, because the leader deletes all objects except the fences.
         if !matches!(outcome, Err(Error::Absent(_))) {
             flaws.extend(or_loss(outcome)?.err().map(|loss| (flaw, loss)));
         }
@@ -265,7 +274,8 @@ async fn check_ended_in(
     Ok(flaws)
 }
 
-/// Replaces or deletes an object. The points that a restore would use must be later than the check.
+/// Fixes a flaw by replacing or deleting the affected object. The restore points that a restore
+/// would use must be newer than the check.
 pub(super) async fn mend(
     access: &Access<impl Bucket, impl CoordinationStore>,
     flaw: &Flaw,

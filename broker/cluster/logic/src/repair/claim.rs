@@ -1,4 +1,5 @@
-//! The key with which a repair keeps other repairs out, and asks the brokers for help.
+//! The `repair` key in the metadata store, which excludes concurrent repairs and carries the repair
+//! command's requests to the brokers.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -12,34 +13,36 @@ use crate::join::etcd_error;
 use crate::replica::{number, record};
 use crate::store::{Check, CoordinationStore, Entry, Lease, Op};
 
-/// The key of the [`Request`].
+/// The key that holds the repair command's current [`Request`].
 pub(crate) const REPAIR: &str = "repair";
-/// The prefix of the brokers' answers.
+/// The key prefix under which brokers acknowledge a repair request.
 pub(super) const ASSISTED: &str = "assisted/";
-/// A repair that is killed keeps its shard out of service for so long, milliseconds.
+/// Duration of the repair command's lease in milliseconds. If the command is killed, its shard
+/// stays out of service for this long.
 const LEASE_MS: u64 = 10_000;
-/// How long the brokers may take for a request, milliseconds.
+/// Timeout for the brokers to execute a repair request, in milliseconds.
 const ANSWER_MS: u64 = 120_000;
-/// Time between two looks at etcd, milliseconds.
+/// Interval for polling the metadata store, in milliseconds.
 const POLL_MS: u64 = 100;
 
-/// What a repair wants of the brokers.
+/// A request from the repair command to the brokers.
 #[derive(Clone, Eq, Message, PartialEq)]
 pub(crate) struct Request {
-    /// The owners of these shards store a checkpoint from memory, and make a round.
+    /// The shards whose owners must store a checkpoint from memory and run an upload round.
     #[prost(uint32, repeated, tag = 1)]
     pub(crate) save: Vec<u32>,
-    /// The owner hands this shard to nobody, and the leader does not give it out.
+    /// The shard to take out of service: its owner releases it, and the leader does not reassign
+    /// it.
     #[prost(uint32, optional, tag = 2)]
     pub(crate) take: Option<u32>,
 }
 
-/// See the module.
+/// The exclusive right to repair a cluster, held as a leased key in the metadata store.
 pub(super) struct Claim<'a, E, C> {
     etcd: &'a E,
     clock: &'a C,
     lease: Lease,
-    /// Of the key; 0 until it is this repair's.
+    /// The revision of the `repair` key, or 0 until this repair has acquired the key.
     revision: Cell<u64>,
 }
 
@@ -48,7 +51,7 @@ fn lapsed() -> Error {
 }
 
 impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
-    /// Does `work` as the only repair of the cluster.
+    /// Acquires the cluster's repair lock, and runs `work` while holding it.
     pub(super) async fn during<T>(
         etcd: &'a E,
         clock: &'a C,
@@ -74,7 +77,7 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
         outcome
     }
 
-    /// Returns when the lease has ended.
+    /// Renews the repair's lease, and returns when the lease has expired.
     async fn keep(&self) {
         loop {
             self.clock.sleep(LEASE_MS / 10).await;
@@ -86,7 +89,7 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
         }
     }
 
-    /// Outlasts the lease of a repair that was killed.
+    /// Acquires the `repair` key. Waits long enough for the lease of a killed repair to expire.
     async fn take(&self) -> Result<(), Error> {
         let until_ms = self.clock.now_ms() + 2 * LEASE_MS;
         while !self.put(&Request::default()).await? {
@@ -118,7 +121,8 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
         Ok(outcome.inspect(|it| self.revision.set(*it)).is_some())
     }
 
-    /// Makes a change if the checks hold and the key is still this repair's.
+    /// Commits `op` if `checks` hold and this repair still owns the `repair` key. Returns whether
+    /// `op` was committed.
     pub(super) async fn commit(&self, checks: &[Check], op: Op) -> Result<bool, Error> {
         let checks = [checks, &[self.guard()]].concat();
         Ok(self
@@ -129,7 +133,7 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
             .is_some())
     }
 
-    /// Replaces the request, and returns when each broker has carried it out or has lost its lease.
+    /// Publishes a new request, and waits until every broker has executed it or has lost its lease.
     pub(super) async fn ask(&self, request: &Request) -> Result<(), Error> {
         self.put(request).await?.then_some(()).ok_or_else(lapsed)?;
         let until_ms = self.clock.now_ms() + ANSWER_MS;
@@ -145,7 +149,7 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
         Ok(())
     }
 
-    /// Lets the leader give out the shard that was taken.
+    /// Allows the leader to reassign the shard that was taken out of service.
     pub(super) async fn give_back(&self) -> Result<(), Error> {
         self.put(&Request::default())
             .await?
@@ -153,7 +157,7 @@ impl<'a, E: CoordinationStore, C: Clock> Claim<'a, E, C> {
             .ok_or_else(lapsed)
     }
 
-    /// The name of a broker that has a lease, and has not carried out the request.
+    /// Returns the name of a live broker that has not yet executed the current request.
     pub(super) async fn silent_broker(&self) -> Result<Option<String>, Error> {
         let (brokers, _) = self.etcd.read(BROKERS).await.map_err(etcd_error)?;
         let (mut answers, _) = self.etcd.read(ASSISTED).await.map_err(etcd_error)?;

@@ -1,4 +1,5 @@
-//! The bucket as a command reads and writes a shard's files.
+//! A create-only bucket wrapper, through which check and repair commands read and write a shard's
+//! files.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -8,13 +9,14 @@ use vela_object_store::{Bucket, Client, Clock, Error};
 
 use crate::files::Files;
 
-/// Bytes of the cache through which a shard is read, at most.
+/// Maximum size in bytes of the cache through which a shard is read.
 const CACHE_BYTES: u64 = 64 << 20;
 
-/// Replaces no object and deletes none. A repair that was paused may choose the same names as the one after it.
+/// A bucket wrapper that never replaces or deletes an object. This is needed because a paused
+/// repair may choose the same object names as a later repair.
 pub(super) struct CreateOnly<B>(Rc<Client<B>>);
 
-/// Files of which nothing is cached yet, for a command with so many bytes of memory.
+/// Creates a file accessor with an empty cache, sized for a command with `memory` bytes of memory.
 pub(super) fn files<B: Bucket + 'static>(
     storage: &Rc<Client<B>>,
     memory: u64,
@@ -43,7 +45,8 @@ impl<B: Bucket> Bucket for CreateOnly<B> {
     async fn put(&self, name: &str, data: Bytes, _: bool) -> Result<(), Error> {
         let whole = Some(0..data.len() as u64 + 1);
         match self.0.0.put(name, data.clone(), true).await {
-            // The answer to an earlier attempt was lost.
+            // An identical object means that an earlier attempt succeeded and its response was
+            // lost.
             Err(Error::Exists(_)) if self.0.get(name, whole).await? == data => Ok(()),
             outcome => outcome,
         }

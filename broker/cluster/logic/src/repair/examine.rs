@@ -1,4 +1,5 @@
-//! The check of a cluster, as of now or of a restore point. It writes nothing but a hold.
+//! Checks a cluster's current state or a restore point for damage. The only write is the hold that
+//! keeps restore points from expiring.
 
 use std::rc::Rc;
 
@@ -12,18 +13,19 @@ use super::{Access, ClusterShard, Command, Finding, Findings, local, or_loss};
 use crate::points::{self, Hold};
 use crate::store::CoordinationStore;
 
-/// How often a shard is read beside brokers, if its damage is different each time.
+/// Maximum number of times that a shard is checked while brokers are running, if each check finds
+/// different damage.
 const PASSES: usize = 4;
 
-/// What the passes over a shard need.
+/// The context for checking the shards of a cluster.
 pub(super) struct Examiner<'a, B> {
     pub(super) storage: &'a Rc<Client<B>>,
     pub(super) command: &'a dyn Command,
-    /// Their number.
+    /// The number of shards in the cluster.
     pub(super) shards: u32,
 }
 
-/// A shard that was read in full.
+/// A shard that has been fully read and checked.
 pub(super) struct Examined<B> {
     pub(super) stored: ClusterShard<CreateOnly<B>>,
     pub(super) checked: Checked,
@@ -101,10 +103,10 @@ impl<'a, B: Bucket + 'static> Examiner<'a, B> {
     }
 }
 
-/// Replaces the findings of these shards.
+/// Checks `shards` and replaces their entries in `findings`.
 ///
-/// No hold keeps journals, or the files of a cluster in format 1. So beside brokers, damage counts only if a later state
-/// of the shard has it too.
+/// A hold protects neither journals nor the files of a format 1 cluster. While brokers are running,
+/// damage therefore counts only if a later state of the shard has the same damage.
 pub(super) async fn check_shards<B: Bucket + 'static>(
     access: &Access<B, impl CoordinationStore>,
     command: &dyn Command,
@@ -135,10 +137,11 @@ pub(super) async fn check_shards<B: Bucket + 'static>(
     )))
 }
 
-/// Reads all that the cluster needs now, and its restore points.
+/// Verifies all objects that the cluster currently needs, and its restore points.
 ///
 /// # Errors
-/// `Refused` if etcd and the buckets do not belong together; those of the requests. Damage is no error.
+/// Returns `Refused` if the metadata store and the buckets belong to different clusters, or the
+/// error of a failed request. Damage is reported in the findings, not as an error.
 pub async fn check<B: Bucket + 'static>(
     access: &Access<B, impl CoordinationStore>,
     command: &dyn Command,
@@ -164,10 +167,12 @@ pub async fn check<B: Bucket + 'static>(
     Ok(findings)
 }
 
-/// Reads all that the newest restore point needs, or the last one up to the time `at`.
+/// Verifies all objects that the newest restore point needs, or the last point not after the time
+/// `at`.
 ///
 /// # Errors
-/// `Refused` if there is none, or it expires meanwhile; those of the requests. Damage is no error.
+/// Returns `Refused` if there is no such point or it expires during the check, or the error of a
+/// failed request. Damage is reported in the findings, not as an error.
 pub async fn check_point<B: Bucket + 'static>(
     storage: &Rc<Client<B>>,
     at: Option<u64>,

@@ -1,4 +1,4 @@
-//! The objects of a shard, whether a manifest names them or not.
+//! Lists and reads all objects in a shard's folder, whether or not a manifest references them.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -15,16 +15,16 @@ use super::frames;
 use crate::files::{Files, PART_BYTES};
 use crate::format::{File, SegmentRef, StoredCheckpoint, shard_folder};
 
-/// A repair leaves out so many block numbers, so that no owner reaches its segments by counting. Its checkpoint has the
-/// number of its first block.
+/// Number of block sequence numbers that a repair skips, so that no owner ever reaches the repair's
+/// segments by counting up. The repair's checkpoint is numbered after its first block.
 pub(super) const BLOCKS_SKIPPED: u64 = 1 << 32;
-/// Objects that are read at once.
+/// Number of objects that are read concurrently.
 pub(super) const READS_AT_ONCE: usize = 8;
 
 /// A checkpoint, and the segments that it lists.
 pub(super) type Base = (Checkpoint, Vec<SegmentRef>);
 
-/// A shard's folder as it was listed.
+/// A listing of a shard's folder in the bucket.
 pub(super) struct Folder<B> {
     pub(super) files: Rc<Files<B>>,
     pub(super) shard: u32,
@@ -58,12 +58,12 @@ impl<B: Bucket + 'static> Folder<B> {
         self.listed.contains_key(&file)
     }
 
-    /// In order.
+    /// Returns all listed files in sorted order.
     pub(super) fn all(&self) -> impl DoubleEndedIterator<Item = File> {
         self.listed.keys().copied()
     }
 
-    /// The objects of a file that has so many bytes.
+    /// Returns the objects (parts) that make up a file of `bytes` bytes.
     pub(super) fn parts(&self, file: File, bytes: u64) -> Vec<Part> {
         let part = |number| Part {
             name: file.name(self.shard, number),
@@ -72,7 +72,8 @@ impl<B: Bucket + 'static> Folder<B> {
         (0..bytes.div_ceil(PART_BYTES)).map(part).collect()
     }
 
-    /// The size of a file that nothing records. This downloads its last part.
+    /// Determines the size of a file whose size is not recorded anywhere, by downloading its last
+    /// part.
     pub(super) async fn measure(&self, file: File) -> Result<u64, Error> {
         let Some(&last) = self.listed.get(&file) else {
             return Ok(0);
@@ -81,8 +82,9 @@ impl<B: Bucket + 'static> Folder<B> {
         Ok(last * PART_BYTES + len.unwrap_or(0))
     }
 
-    /// Segments that have these blocks and do not overlap. A take-over may have uploaded blocks again, and then its
-    /// segments are the longer ones. Without an end, the segments of unfinished repairs are left out.
+    /// Selects non-overlapping segments that contain `blocks`. If a takeover has uploaded blocks
+    /// again, its segments are the longer ones and are preferred. For an unbounded range, the
+    /// segments of unfinished repairs are skipped.
     pub(super) async fn segments(
         &self,
         blocks: RangeInclusive<u64>,
@@ -107,7 +109,7 @@ impl<B: Bucket + 'static> Folder<B> {
         measured.buffered(READS_AT_ONCE).try_collect().await
     }
 
-    /// Reads a checkpoint. Returns it if it can be used, and what is wrong with it.
+    /// Reads a checkpoint. Returns the checkpoint if it is usable, and any damage that was found.
     pub(super) async fn checkpoint(
         &self,
         file: File,

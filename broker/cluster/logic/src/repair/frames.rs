@@ -1,4 +1,4 @@
-//! Reads an object whose frames do not match their checksums.
+//! Reads an object whose frames fail their checksums, and corrects single-byte errors.
 
 use bytes::Bytes;
 use vela_log::block::salvage::correct;
@@ -6,14 +6,16 @@ use vela_object_store::object::{self, FRAME_BYTES, stored_len};
 use vela_object_store::salvage::content_len;
 use vela_object_store::{Bucket, Client, Error};
 
-/// What is left of an object.
+/// The salvaged content of a damaged object.
 pub(super) struct Corrected {
     pub(super) content: Bytes,
-    /// One wrong byte has explained each damaged frame. Other damage passes for that once in 1,000 cases at most.
+    /// Whether every damaged frame was fixed by correcting one byte. Other damage is mistaken for a
+    /// single-byte error in at most 1 of 1,000 cases.
     pub(super) is_whole: bool,
 }
 
-/// Reads an object that has at most so many bytes of content. An absent one is empty.
+/// Reads and corrects an object with at most `most` bytes of content. A missing object yields empty
+/// content.
 pub(super) async fn read(
     bucket: &Client<impl Bucket>,
     name: &str,
@@ -27,7 +29,7 @@ pub(super) async fn read(
     Ok(corrected(name, &stored))
 }
 
-/// The content and the checksum of each frame.
+/// Splits a stored object into the content and the checksum of each frame.
 fn frames(stored: &[u8]) -> impl Iterator<Item = (&[u8], u32)> {
     let frames = stored.chunks(stored_len(FRAME_BYTES) as usize);
     let frames = frames.filter_map(<[u8]>::split_last_chunk);

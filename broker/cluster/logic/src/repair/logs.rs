@@ -1,4 +1,4 @@
-//! Finds the present state of shards in etcd and in the journals.
+//! Determines the current state of shards from the metadata store and the journals.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,38 +20,39 @@ use crate::replica::Replica;
 use crate::store::{Check, CoordinationStore, Op};
 use crate::{BrokerId, strays};
 
-/// Bytes of memory for reading a journal ahead, at most.
+/// Maximum memory in bytes for reading ahead in a journal.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
-/// A shard as of now.
+/// The current state of a shard, according to the metadata store and its owner's journal.
 #[derive(Default)]
 pub(super) struct Present {
     pub(super) log: Log,
-    /// What is wrong with its record, a sentence each.
+    /// One message for each problem with the shard's record.
     pub(super) damage: Vec<String>,
-    /// What its owner's journal has lost, a sentence each.
+    /// One message for each gap in the journal of the shard's owner.
     pub(super) gaps: Vec<String>,
-    /// See [`Reader::empty_detour`].
+    /// The URL of the owner's fast store, if that store has none of the journal's rows. See
+    /// [`Reader::empty_detour`].
     pub(super) empty_detour: Option<String>,
-    /// Its owner has a lease.
+    /// Whether the shard's owner is alive, that is, has a lease.
     pub(super) has_owner: bool,
-    /// Of its key in etcd.
+    /// The revision of the shard's key in the metadata store.
     pub(super) revision: u64,
 }
 
-/// What is left of a journal.
+/// The data that could be read or salvaged from a broker's journal.
 struct Journal {
     broker: BrokerId,
     is_fenced: bool,
     shards: BTreeMap<u32, Found>,
-    /// The blocks of damaged objects, by shard, epoch and number.
+    /// The blocks salvaged from damaged journal objects, keyed by shard, epoch and sequence number.
     salvaged: BTreeMap<(u32, u64, u64), Bytes>,
     gaps: Vec<String>,
     empty_detour: Option<String>,
 }
 
 impl Journal {
-    /// Adds what it has of the log's epoch.
+    /// Adds this journal's blocks and manifest for the log's shard and epoch to `log`.
     fn continue_log(&self, log: &mut Log) {
         let (shard, epoch) = (log.manifest.shard, log.manifest.epoch);
         let salvaged = self
@@ -74,11 +75,12 @@ impl Journal {
     }
 }
 
-/// etcd as of one revision, and one journal at a time.
+/// Reads the state of shards from a snapshot of the metadata store and from the journals, caching
+/// one journal at a time.
 pub(super) struct Logs<'a, B, E> {
     access: &'a Access<B, E>,
     pub(super) replica: Replica,
-    /// Of the shards' keys, also those that cannot be read.
+    /// The revisions of the shards' keys, including keys whose value cannot be decoded.
     revisions: BTreeMap<String, u64>,
     journal: Option<Journal>,
     is_journal_lost: bool,
@@ -104,7 +106,7 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         self
     }
 
-    /// Forgets all that can have changed.
+    /// Reloads the metadata store, and discards all cached state that may have changed.
     pub(super) async fn refresh(&mut self) -> Result<(), Error> {
         let (entries, _) = self.access.etcd.read("").await.map_err(etcd_error)?;
         self.replica = Replica::new(self.replica.shards.len() as u32);
@@ -130,27 +132,28 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         Ok(())
     }
 
-    /// `None` if it is missing or damaged.
+    /// Returns a shard's record, or `None` if the record is missing or damaged.
     fn record(&self, shard: u32) -> Option<&ShardRecord> {
         let (record, revision) = self.replica.shard(shard)?;
         (*revision > 0 && record.manifest.shard == shard).then_some(record)
     }
 
-    /// The brokers whose journals may continue a shard.
+    /// Returns the brokers whose journals may contain newer data of `shard`.
     fn writers(&self, shard: u32) -> Vec<BrokerId> {
         let (record, ids) = (self.record(shard), self.replica.journals.keys().copied());
         ids.filter(|id| record.is_none_or(|it| it.owner == *id))
             .collect()
     }
 
-    /// In the order in which each journal is read only once.
+    /// Sorts `shards` by owner, so that each journal needs to be read only once.
     pub(super) fn by_owner(&self, shards: impl Iterator<Item = u32>) -> Vec<u32> {
         let mut shards = Vec::from_iter(shards);
         shards.sort_by_key(|shard| self.record(*shard).map(|it| it.owner));
         shards
     }
 
-    /// Reads etcd again if the shard needs another journal, whose beginning may be deleted by now.
+    /// Reloads the metadata store if `shard` needs a different journal than the cached one, because
+    /// the start of that journal may have been deleted since.
     pub(super) async fn turn_to(&mut self, shard: u32) -> Result<(), Error> {
         let known = self.journal.as_ref().map(|it| it.broker);
         match self.writers(shard).into_iter().all(|it| Some(it) == known) {
@@ -186,7 +189,8 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
             false => reader.read(bucket).await?,
         }
         let mut gaps = Vec::from_iter(reader.gaps().map(ToString::to_string));
-        // Before the first round, only the mark tells an emptied store from a journal that was never written.
+        // Before the first upload round, only the bucket's cluster marker distinguishes an emptied
+        // store from a journal that was never written.
         if reader.end() == 0 && !bucket.retry(async || bucket.0.has(CLUSTER).await).await? {
             gaps.push(format!(
                 "all objects of {} are lost",
@@ -199,7 +203,8 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
             for name in loss.numbers.clone().map(|it| journal_name(broker, it)) {
                 let left = frames::read(detour.as_ref().unwrap_or(bucket), &name, OBJECT_BYTES_MAX)
                     .await?;
-                // The blocks before an error are kept. They have checksums of their own, which manifests have not.
+                // Keep the blocks that decode before the first error. Blocks have their own
+                // checksums, unlike manifests.
                 let mut object = JournalObject::default();
                 drop(object.merge(left.content));
                 for block in object.blocks {
@@ -242,7 +247,8 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         Ok(present)
     }
 
-    /// The highest epoch counts, of the newest restore point and of all journals.
+    /// Reconstructs the state of a shard that has no valid record. Uses the highest epoch found in
+    /// the newest restore point or in any journal.
     async fn without_record(&mut self, shard: u32, mut present: Present) -> Result<Present, Error> {
         let (storage, log) = (&*self.access.storage, &mut present.log);
         let point = catalog::newest_point(storage).await?;
@@ -278,7 +284,8 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         Ok(present)
     }
 
-    /// Ends the journals in which a broker without a lease could still continue a shard. False if etcd has changed.
+    /// Fences the journals in which a broker without a lease could still write to `shard`. Returns
+    /// false if the metadata store has changed concurrently.
     pub(super) async fn fence(
         &mut self,
         shard: u32,
@@ -316,7 +323,7 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         Ok(true)
     }
 
-    /// Removes the records of taken journals that no shard needs any more.
+    /// Deletes the records of taken-over journals that no shard needs any more.
     pub(super) async fn end_journals(&mut self, claim: &Claim<'_, E, B>) -> Result<(), Error> {
         let is_needed = |replica: &Replica, id| {
             replica
@@ -328,10 +335,11 @@ impl<'a, B: Bucket, E: CoordinationStore> Logs<'a, B, E> {
         for (broker, (record, revision)) in self.replica.journals.clone() {
             if record.taken && !is_needed(&self.replica, broker) {
                 self.journal(broker, true).await?;
-                // Only after the fence does etcd have every shard of which the broker has committed anything.
+                // Reload after fencing: only then does the metadata store list every shard for
+                // which the broker has committed data.
                 self.refresh().await?;
                 if !is_needed(&self.replica, broker) {
-                    // A conflict means that the leader has done it.
+                    // A conflict means that the leader has already deleted the record.
                     let unchanged = Check::Revision(key(JOURNALS, broker), revision);
                     claim
                         .commit(&[unchanged], Op::Delete(key(JOURNALS, broker)))

@@ -1,4 +1,4 @@
-//! The steps of a repair.
+//! The steps of `vela repair` for a cluster.
 
 use prost::Message;
 use vela_log::repair::{LOST_AND_FOUND, Lost, Report};
@@ -14,9 +14,10 @@ use crate::points::{Hold, Point};
 use crate::replica::Replica;
 use crate::store::{Check, CoordinationStore, Op};
 
-/// How often the repair of a shard begins, if its record changes meanwhile.
+/// Maximum number of attempts to repair a shard whose record keeps changing concurrently.
 const ATTEMPTS: usize = 5;
-/// A restore falls back to the point before the newest, so a repair stores both.
+/// Number of restore points that a repair stores. Two are needed because a restore can fall back to
+/// the second-newest point.
 const POINTS: usize = 2;
 
 fn refuse_earlier_versions(replica: &Replica) -> Result<(), Error> {
@@ -33,11 +34,12 @@ fn refuse_earlier_versions(replica: &Replica) -> Result<(), Error> {
     }
 }
 
-/// Has the running owners of damaged shards store what they have in memory, and checks those shards again. This gives
-/// nothing up, and interrupts no client.
+/// Asks the running owners of damaged shards to store their in-memory state, and checks those
+/// shards again. This discards no data and interrupts no client.
 ///
 /// # Errors
-/// `Refused` if another repair runs, or a broker does not help or writes to another bucket; those of the requests.
+/// Returns `Refused` if another repair is running, or if a broker does not respond or writes to
+/// another bucket. Otherwise returns the error of a failed request.
 pub async fn save<B: Bucket + 'static>(
     access: &Access<B, impl CoordinationStore>,
     command: &dyn Command,
@@ -69,11 +71,12 @@ pub async fn save<B: Bucket + 'static>(
     Ok(())
 }
 
-/// Does what the findings say, one shard at a time. It stores restore points even if nothing is damaged, since an
-/// earlier run may have ended just before that.
+/// Repairs the damage in `findings`, one shard at a time. Stores restore points even if nothing is
+/// damaged, because an earlier run may have stopped just before that step.
 ///
 /// # Errors
-/// As [`save`], and `Refused` if the command does not accept a further loss. The repair can be run again.
+/// Fails like [`save`], and with `Refused` if the command does not accept an additional loss. The
+/// repair can be run again.
 pub async fn repair<B: Bucket + 'static>(
     access: &Access<B, impl CoordinationStore>,
     command: &dyn Command,
@@ -82,7 +85,7 @@ pub async fn repair<B: Bucket + 'static>(
     let (etcd, storage) = (&access.etcd, &*access.storage);
     Claim::during(etcd, &storage.0, async |claim| {
         let mut logs = Logs::read(access).await?.for_command(command);
-        // The operator may have taken hours to answer.
+        // Check the stores again, because the operator may have taken hours to confirm the repair.
         catalog::check_stores(access, &logs.replica).await?;
         let examiner = Examiner::new(&access.storage, command, logs.replica.cluster.0.shards);
         let shards = Box::pin(repair_shards(&examiner, &mut logs, claim, findings));
@@ -91,13 +94,15 @@ pub async fn repair<B: Bucket + 'static>(
             .during(storage, shards)
             .await??;
         logs.end_journals(claim).await?;
-        // Damaged objects of the journals that have ended just now are among these.
+        // Check the closed journals again, to include damaged objects of the journals that were
+        // just closed.
         logs.refresh().await?;
         let ended = catalog::check_ended(access, &logs.replica).await?;
         for _ in 0..POINTS {
             Point::store_now(etcd, storage).await?;
         }
-        // Last: until its mark is back, no broker takes an emptied store for empty journals.
+        // Fix the flaws last: while a bucket's cluster marker is missing, no broker mistakes an
+        // emptied store for empty journals.
         for (flaw, _) in ended.iter().chain(&findings.flaws) {
             catalog::mend(access, flaw).await?;
         }
@@ -128,7 +133,7 @@ async fn repair_shards<B: Bucket + 'static, E: CoordinationStore>(
     claim.give_back().await
 }
 
-/// Whether a report gives up nothing that the `listed` one does not.
+/// Returns whether all losses and changes in `report` are also in the `listed` report.
 fn is_within(report: &Report, listed: &Report) -> bool {
     let is_listed = |run: &Lost| {
         (listed.lost.iter())
@@ -137,7 +142,8 @@ fn is_within(report: &Report, listed: &Report) -> bool {
     report.lost.iter().all(is_listed) && report.changes.iter().all(|it| listed.changes.contains(it))
 }
 
-/// Takes a shard, checks it again, and repairs it. False if etcd has changed meanwhile, as by a take-over.
+/// Takes a shard out of service, checks it again, and repairs it. Returns false if the metadata
+/// store has changed concurrently, for example because of a takeover.
 async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
     examiner: &Examiner<'_, B>,
     logs: &mut Logs<'_, B, E>,
@@ -152,7 +158,7 @@ async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
         })
         .await?;
     logs.refresh().await?;
-    // A broker that has got its lease back may still have the shard.
+    // A broker that has regained its lease may still own the shard.
     if claim.silent_broker().await?.is_some() || !logs.fence(shard, claim).await? {
         return Ok(false);
     }
@@ -166,7 +172,8 @@ async fn attempt<B: Bucket + 'static, E: CoordinationStore>(
     if report.is_sound() {
         return Ok(true);
     }
-    // A file system that was unmounted meanwhile denies every object.
+    // Check the storage again, because a file system that was unmounted in the meantime reports
+    // every object as missing.
     catalog::check_storage(examiner.storage, &logs.replica).await?;
     if !is_within(report, listed) && !command.accepts(shard, report) {
         return Err(Error::Refused(format!(

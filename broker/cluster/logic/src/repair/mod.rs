@@ -1,12 +1,13 @@
-//! `vela check` and `vela repair` for a cluster, while it runs or is stopped.
+//! `vela check` and `vela repair` for a running or stopped cluster.
 //!
 //! ```text
-//! etcd    repair       a Request, with the lease of the command
-//!         assisted/B   the revision of the last request that broker B has carried out, with its lease
+//! etcd    repair       a Request, attached to the command's lease
+//!         assisted/B   the revision of the last request that broker B has executed, attached to B's lease
 //! ```
 //!
-//! A repair has the brokers leave one shard alone, writes new objects for it, and replaces its record by compare-and-set.
-//! It deletes no file and replaces none. So one that is killed, paused or overtaken leaves orphans and nothing worse.
+//! A repair takes one shard at a time out of service, writes new objects for that shard, and
+//! replaces its record by compare-and-set. It never deletes or replaces a file. A repair that is
+//! killed, paused or superseded therefore leaves only orphaned objects behind.
 
 mod assist;
 mod catalog;
@@ -37,44 +38,49 @@ use crate::format::ClusterRecord;
 pub use crate::join::read_record;
 use crate::reader::Buckets;
 
-/// What the command knows, and this crate does not.
+/// The callbacks that the `vela check` or `vela repair` command provides to this crate.
 pub trait Command {
-    /// The shard of a topic, by the name that a log has for it.
+    /// Returns the shard of a topic, given the topic's name as stored in the log.
     fn shard_of(&self, topic: &str, shards: u32) -> u32;
 
-    /// Adds what only the engine can tell to the report of a shard. Returns the number of its topics.
+    /// Adds the findings that require the engine to a shard's report. Returns the number of topics
+    /// in the shard.
     fn review(&self, shard: &mut Checked) -> usize;
 
-    /// The keys of metadata that make the namespace of topics whose names are lost.
+    /// Returns the metadata keys that create the lost-and-found namespace, which receives topics
+    /// whose names are lost.
     fn lost_and_found(&self) -> Vec<(String, Bytes)>;
 
-    /// A shard turns out to lose more than its check has listed. Whether to repair it all the same.
+    /// Returns whether to repair a shard even though it would lose more data than the check
+    /// reported.
     fn accepts(&self, shard: u32, report: &Report) -> bool;
 
-    /// Receives a description of the work, the bytes done and the total bytes.
+    /// Reports progress: a description of the work, the bytes done and the total bytes.
     fn progress(&self, work: &str, done: u64, all: u64);
 
-    /// Whether the operator has said that the store of a detour is lost if it does not answer.
+    /// Returns whether the operator has declared that an unreachable journal fast store is to be
+    /// treated as lost.
     fn is_journal_lost(&self) -> bool {
         false
     }
 
-    /// The limit of its memory, bytes.
+    /// Returns the command's memory limit in bytes.
     fn memory(&self) -> u64 {
         u64::MAX
     }
 
-    /// A new random number.
+    /// Returns a new random number.
     fn random(&self) -> u64;
 }
 
-/// A command's way to a cluster.
+/// The stores through which a command accesses a cluster.
 pub struct Access<B, E> {
-    /// etcd.
+    /// The metadata store (etcd or PostgreSQL).
     pub etcd: E,
     /// The bucket of the shards' files and the restore points.
     pub storage: Rc<Client<B>>,
-    /// The journal bucket that the cluster's record names, or else the storage. The journals name their detours.
+    /// The journal bucket that the cluster's record names, or else the storage bucket. Fast stores
+    /// are opened by the URLs in the journals.
     pub journal: Client<B>,
 }
 
@@ -84,51 +90,55 @@ impl<B: Bucket, E> Access<B, E> {
     }
 }
 
-/// What a check has found in one shard.
+/// The result of checking one shard.
 #[derive(Debug)]
 pub struct Finding {
-    /// Its damage, and what a repair does about it.
+    /// The shard's damage, and the changes that a repair would make.
     pub report: Report,
-    /// The number of its topics.
+    /// The number of topics in the shard.
     pub topics: usize,
-    /// Its owner is running, and may have in memory what the bucket has lost.
+    /// Whether the shard's owner is running, and so may still have in memory the data that the
+    /// bucket has lost.
     pub has_owner: bool,
-    /// The URL of its owner's detour, if that store has none of the rows.
+    /// The URL of the owner's journal fast store, if that store has none of the journal's rows.
     pub empty_detour: Option<String>,
 }
 
-/// What a check has found in a cluster.
+/// The result of checking a cluster.
 #[derive(Debug, Default)]
 pub struct Findings {
-    /// The time of the restore point that was checked, milliseconds since 1970.
+    /// The time of the checked restore point, in milliseconds since the Unix epoch.
     pub point_ms: Option<u64>,
-    /// By number.
+    /// The result for each shard, keyed by shard number.
     pub shards: BTreeMap<u32, Finding>,
-    /// The damage that running brokers have made up for, a sentence each.
+    /// One message for each piece of damage that running brokers have fixed from memory.
     pub saved: Vec<String>,
     flaws: Vec<(catalog::Flaw, String)>,
-    /// The bucket lacks the newest restore points that etcd knows.
+    /// Whether the bucket lacks the newest restore points that the metadata store has counted.
     is_behind: bool,
 }
 
 impl Findings {
-    /// What is wrong with the objects that belong to no shard, a sentence each. Their repair loses no message.
+    /// Returns one message for each problem with objects that belong to no shard. Repairing these
+    /// problems loses no messages.
     pub fn damage(&self) -> impl Iterator<Item = &String> {
         self.flaws.iter().map(|(_, what)| what)
     }
 
-    /// The shards that need a repair.
+    /// Returns the shards that need a repair.
     pub fn damaged(&self) -> impl Iterator<Item = (u32, &Finding)> {
         let shards = self.shards.iter().map(|(shard, it)| (*shard, it));
         shards.filter(|(_, it)| !it.report.is_sound())
     }
 
-    /// Whether shards may only seem damaged, because the bucket is an older copy of the cluster's.
+    /// Returns whether shards may only appear damaged, because the bucket is an older copy of the
+    /// cluster's bucket.
     pub fn may_be_of_a_copy(&self) -> bool {
         self.is_behind && self.damaged().next().is_some()
     }
 
-    /// Whether shards may only seem damaged, because `journalUrl` leads to an empty store, such as a bare mount point.
+    /// Returns whether shards may only appear damaged, because `journalUrl` points to an empty
+    /// store, such as a bare mount point.
     pub fn may_lack_the_journals(&self) -> bool {
         let mut flaws = self.flaws.iter().map(|(flaw, _)| flaw);
         flaws.any(|it| *it == catalog::Flaw::JournalMark) && self.damaged().next().is_some()
@@ -144,7 +154,8 @@ fn local(error: impl ToString) -> Error {
     Error::Local(error.to_string())
 }
 
-/// Sets a confirmed loss, as a sentence, apart from a request that has failed.
+/// Separates a confirmed loss from a failed request: a lost or damaged object becomes
+/// `Ok(Err(message))`.
 fn or_loss<T>(outcome: Result<T, Error>) -> Result<Result<T, String>, Error> {
     match outcome {
         Err(loss @ (Error::Absent(_) | Error::Damaged(_))) => Ok(Err(loss.to_string())),

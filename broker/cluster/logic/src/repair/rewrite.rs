@@ -1,4 +1,4 @@
-//! Writes the objects of a repaired shard, with numbers above all that may be in use.
+//! Writes the objects of a repaired shard, using higher numbers than any that may be in use.
 
 use std::io;
 use std::rc::Rc;
@@ -18,16 +18,16 @@ use super::{Log, local};
 use crate::files::{Files, ShardDisk, packed};
 use crate::format::{File, Manifest, SegmentRef, StoredCheckpoint};
 
-/// Table ids that are left out: a job of an earlier owner may still be writing.
+/// Number of table ids to skip, because a job of an earlier owner may still be writing.
 const TABLES_SKIPPED: u64 = 1 << 20;
-/// Epochs that are left out if a manifest may be lost.
+/// Number of epochs to skip if a newer manifest may have been lost.
 const EPOCHS_SKIPPED: u64 = 1 << 10;
-/// Ledger ids of all shards that are left out then.
+/// Number of ledger ids to skip, across all shards, if a newer manifest may have been lost.
 const LEDGERS_SKIPPED: u64 = 1 << 24;
-/// Bytes of a segment, about.
+/// Approximate size of a segment in bytes.
 const SEGMENT_BYTES: u64 = 4 << 20;
 
-/// The manifest of the repaired shard before anything is written.
+/// Returns the initial manifest of the repaired shard, before any file is written.
 fn beginning<B: Bucket + 'static>(examined: &Examined<B>, log: &Log, shards: u32) -> Manifest {
     let (old, checked) = (&log.manifest, &examined.checked);
     let (mut epoch, mut last, mut table) = (old.epoch, checked.next_seq(), old.last_table);
@@ -43,7 +43,7 @@ fn beginning<B: Bucket + 'static>(examined: &Examined<B>, log: &Log, shards: u32
         .map(|it| it.ledgers.end().ledger + 1)
         .max()
         .unwrap_or(0);
-    // Each topic may have opened ledgers of which no record is left.
+    // Each topic may have opened ledgers whose records were lost.
     let ledgers = LEDGERS_SKIPPED / u64::from(shards) + 4 * checked.topics().count() as u64;
     let (epochs, ledgers) = if log.is_open_ended {
         (EPOCHS_SKIPPED, ledgers)
@@ -60,12 +60,12 @@ fn beginning<B: Bucket + 'static>(examined: &Examined<B>, log: &Log, shards: u32
     }
 }
 
-/// Uploads blocks as segments, and adds those to a manifest.
+/// Uploads blocks as segments, and adds the segments to a manifest.
 struct Segments<'a, B> {
     files: &'a Files<B>,
     manifest: &'a mut Manifest,
     waiting: Vec<Bytes>,
-    /// The memory of those blocks.
+    /// The memory used by the buffered blocks, in bytes.
     bytes: u64,
 }
 
@@ -91,7 +91,8 @@ impl<B: Bucket + 'static> Segments<'_, B> {
     }
 }
 
-/// Returns the manifest that makes the repair count. It has been loaded once.
+/// Writes the repaired shard's files, and returns the manifest that commits the repair. The
+/// manifest has been verified by loading it once.
 pub(super) async fn rewrite<B: Bucket + 'static>(
     examiner: &Examiner<'_, B>,
     examined: Examined<B>,

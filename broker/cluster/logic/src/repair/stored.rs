@@ -1,4 +1,4 @@
-//! A shard of a cluster as a [`StoredShard`].
+//! The [`StoredShard`] implementation for a cluster's shard in the bucket.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,29 +16,32 @@ use super::folder::{BLOCKS_SKIPPED, Base, Folder, READS_AT_ONCE};
 use crate::files::{Files, PART_BYTES};
 use crate::format::{File, Manifest, SegmentRef};
 
-/// What etcd and the journals know of a shard.
+/// A shard's log as recorded in the metadata store and the journals.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Log {
-    /// Its newest manifest.
+    /// The shard's newest known manifest.
     pub(super) manifest: Manifest,
-    /// Packed blocks from a journal, by number. Some may be damaged, and some missing.
+    /// The blocks from a journal without padding, keyed by sequence number. Some may be damaged or
+    /// missing.
     pub(super) blocks: BTreeMap<u64, Bytes>,
-    /// A later manifest may be lost, so the files that this one does not name count too.
+    /// Whether a newer manifest may have been lost. If so, files that `manifest` does not reference
+    /// are used too.
     pub(super) is_open_ended: bool,
 }
 
-/// See the module. Whoever reads it beside brokers keeps its files with a hold.
+/// Reads a cluster's shard from the bucket as a [`StoredShard`]. While brokers are running, the
+/// caller must protect the shard's files from deletion with a `Hold`.
 pub struct ClusterShard<B> {
     folder: Folder<B>,
     inventory: Inventory,
     checkpoint: Option<Checkpoint>,
-    /// All that are known, by id.
+    /// All known segments, keyed by id.
     segments: BTreeMap<u64, SegmentRef>,
-    /// Consecutive blocks that only a journal has, as if they were segments.
+    /// Sequences of consecutive blocks that exist only in a journal, treated as virtual segments.
     in_journal: BTreeMap<u64, Bytes>,
-    /// Of the tables' files, as far as they are known.
+    /// The sizes of the table files, where known.
     sizes: RefCell<BTreeMap<FileId, u64>>,
-    /// Tables with higher ids are of a later time.
+    /// The highest table id of this state of the shard. Tables with higher ids were written later.
     last_table: u64,
 }
 
@@ -51,10 +54,10 @@ fn failed(error: Error) -> WalError {
 }
 
 impl<B: Bucket + 'static> ClusterShard<B> {
-    /// The shard as of a manifest. `files` need not be served.
+    /// Opens the shard as of `manifest`. `Files::serve` does not need to be running.
     ///
     /// # Errors
-    /// If a request fails.
+    /// Returns the error of a failed bucket request.
     pub async fn open(files: Rc<Files<B>>, manifest: &Manifest) -> Result<Self, Error> {
         let manifest = manifest.clone();
         Self::of_log(
@@ -67,10 +70,10 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         .await
     }
 
-    /// The shard with what a journal has of it.
+    /// Opens the shard including the blocks that only a journal has.
     ///
     /// # Errors
-    /// If a request fails.
+    /// Returns the error of a failed bucket request.
     pub(super) async fn of_log(files: Rc<Files<B>>, log: &Log) -> Result<Self, Error> {
         let manifest = &log.manifest;
         let or_all = |known| if log.is_open_ended { u64::MAX } else { known };
@@ -79,7 +82,8 @@ impl<B: Bucket + 'static> ClusterShard<B> {
             inventory: Inventory {
                 shard: manifest.shard,
                 name: format!("shard {}", manifest.shard),
-                // A shard that never had an owner has lost no log.
+                // Use at least epoch 1, so that a shard that never had an owner is not reported as
+                // having lost its log.
                 epoch: manifest.epoch.max(1),
                 ..Inventory::default()
             },
@@ -103,7 +107,8 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         }
         shard.add_unnamed(upto + 1, manifest.last).await?;
         shard.add_unnamed(upto.max(manifest.last) + 1, end).await?;
-        // A segment before the checkpoint is deleted once no entry needs it.
+        // A segment before the checkpoint may be missing legitimately: it is deleted once it has no
+        // needed entry.
         let counts = |it: &&SegmentRef| it.last > upto || shard.folder.has((**it).into());
         shard.inventory.spans = shard.segments.values().filter(counts).map(span).collect();
         shard.add_blocks(&log.blocks, upto);
@@ -113,7 +118,8 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         Ok(shard)
     }
 
-    /// The manifest's checkpoint, or else the newest one that loads. Each that an owner has stored is a true state.
+    /// Returns the manifest's checkpoint, or else the newest checkpoint that loads. Every
+    /// checkpoint that an owner stored is a valid state of the shard.
     async fn choose_checkpoint(&mut self, log: &Log) -> Result<Option<Base>, Error> {
         let (folder, manifest, mut named) = (&self.folder, &log.manifest, None);
         if let Some(it) = manifest.checkpoint {
@@ -130,7 +136,7 @@ impl<B: Bucket + 'static> ClusterShard<B> {
             let is_named = manifest.checkpoint.map(File::from) == Some(file);
             match file {
                 _ if is_named && named.is_some() => break,
-                // Of a repair that did not end.
+                // Skip the checkpoint of an unfinished repair.
                 File::Checkpoint(_, first @ BLOCKS_SKIPPED..) if first > manifest.last + 1 => {}
                 File::Checkpoint(epoch, _)
                     if !is_named && (log.is_open_ended || epoch <= manifest.epoch) =>
@@ -148,7 +154,8 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         Ok(named)
     }
 
-    /// Adds the listed segments that fit between the known ones, from block `next` to `end`. Returns them.
+    /// Adds the listed segments that fill the gaps between known segments, from block `next` to
+    /// `end`. Returns the added segments.
     async fn add_unnamed(&mut self, mut next: u64, end: u64) -> Result<Vec<SegmentRef>, Error> {
         let mut found = Vec::new();
         for known in self.segments.values().take_while(|it| it.first <= end) {
@@ -160,7 +167,7 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         Ok(found)
     }
 
-    /// Adds the blocks after `upto` that no segment has.
+    /// Adds the journal blocks after `upto` that are not in any segment.
     fn add_blocks(&mut self, blocks: &BTreeMap<u64, Bytes>, upto: u64) {
         let later = blocks
             .range(upto + 1..)
@@ -182,17 +189,19 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         (seq <= segment.last).then_some(*segment)
     }
 
-    /// Has the dropped segments searched too, which are kept for restore points. False if there are none.
+    /// Adds the dropped segments that are still kept for restore points, so that they are searched
+    /// too. Returns false if there are no such segments.
     ///
     /// # Errors
-    /// If a request fails.
+    /// Returns the error of a failed bucket request.
     pub(super) async fn add_retired(&mut self) -> Result<bool, Error> {
         let found = self.add_unnamed(1, self.inventory.dropped_upto).await?;
         self.inventory.retired.extend(found.iter().map(span));
         Ok(!found.is_empty())
     }
 
-    /// The segments before the checkpoint that are absent although these topics have entries in them, a sentence each.
+    /// Returns one message for each segment before the checkpoint that is missing although `topics`
+    /// have entries in it.
     pub fn absent(
         &self,
         topics: impl Iterator<Item = impl Deref<Target = TopicState>>,
@@ -211,7 +220,7 @@ impl<B: Bucket + 'static> ClusterShard<B> {
             .collect()
     }
 
-    /// Has a report name each absent file once, and not once for each pass that has missed it.
+    /// Deduplicates `damage`, so that a missing file is reported once instead of once per pass.
     pub(super) fn condense(&self, damage: &mut Vec<String>) {
         let mut said = BTreeSet::new();
         damage.retain_mut(|line| {
@@ -223,12 +232,12 @@ impl<B: Bucket + 'static> ClusterShard<B> {
         });
     }
 
-    /// All files in the shard's folder, of any time.
+    /// Returns all files in the shard's folder, regardless of which manifest they belong to.
     pub(super) fn listed(&self) -> impl Iterator<Item = File> {
         self.folder.all()
     }
 
-    /// The file with this id, and its size if that is known.
+    /// Returns the file with this id, and its size if known.
     fn known(&self, id: FileId) -> (File, Option<u64>) {
         match id.as_segment().and_then(|id| self.segments.get(&id)) {
             Some(segment) => ((*segment).into(), Some(segment.bytes)),

@@ -1,7 +1,9 @@
-//! `vela restore` in place: fills etcd from the newest restore point and the journals that continue it.
+//! In-place `vela restore`: rebuilds the metadata store from the newest restore point and the
+//! journals written after it.
 //!
-//! A restore claims the next generation, fences and replays the journals, stores the result as a restore point, and only
-//! then writes to etcd. It deletes no object, and each run is a new generation, so it may be interrupted anywhere.
+//! A restore claims the next generation, fences and replays the journals, stores the result as a
+//! restore point, and only then writes to the metadata store. It deletes no object, and each run
+//! uses a new generation, so it can be interrupted at any step.
 
 mod replay;
 mod source;
@@ -24,60 +26,65 @@ use crate::points::Counter;
 use crate::reader::Buckets;
 use crate::store::CoordinationStore;
 
-/// Broker ids that a restore leaves out. The lost etcd may have given some to brokers that have written nothing yet.
+/// Number of broker ids that a restore skips. The lost metadata store may have assigned ids to
+/// brokers that have written nothing yet.
 const STARTS_MARGIN: u64 = 10_000;
-/// Equal points with which a generation begins, so that one may be lost.
+/// Number of identical restore points that a new generation starts with, so that one may be lost.
 const FIRST_POINTS: u64 = 2;
-/// Journals that are replayed at once. Each takes about the memory that it took in its broker.
+/// Number of journals that are replayed concurrently. Each needs about as much memory as it used in
+/// its broker.
 const JOURNALS_AT_ONCE: usize = 4;
-/// Bytes of one journal that are downloaded at once, about.
+/// Approximate number of bytes that are downloaded concurrently per journal.
 const READ_BYTES: u64 = 64 << 20;
-/// The flag of [`Request::salvage`].
+/// The CLI flag that sets [`Request::salvage`].
 const SALVAGE: &str = "--salvage";
 
-/// What the operator has asked for.
+/// The parameters of an in-place cluster restore.
 #[derive(Clone, Default)]
 pub struct Request {
     /// The new secret of the cluster.
     pub secret: Bytes,
-    /// A random number.
+    /// A random number that identifies this run when it claims a generation.
     pub nonce: u64,
-    /// As [`ClusterRecord::journal_url`].
+    /// The URL of the journal bucket, in the form of [`ClusterRecord::journal_url`].
     pub journal_url: String,
-    /// `journalUrl` is a database. If the cluster still has a journal bucket, the restore point names it.
+    /// Whether `journalUrl` is a database. If the cluster still has a journal bucket, its URL is
+    /// then taken from the restore point.
     pub has_database: bool,
-    /// The number of shards that the cluster is expected to have; 0: any.
+    /// The number of shards that the cluster is expected to have, or 0 to accept any number.
     pub shards: u32,
-    /// A key that the metadata has if `clusterName` is right.
+    /// A key that must exist in the restored metadata if `clusterName` is correct.
     pub name_key: Option<String>,
-    /// Replaces the cluster's keys in etcd, and fences brokers that are running.
+    /// Whether to replace existing keys of the cluster in the metadata store, and to fence running
+    /// brokers.
     pub force: bool,
-    /// Goes on if the journal bucket or the store of a detour is lost.
+    /// Whether to continue even if the journal bucket or a journal's fast store is lost.
     pub salvage: bool,
 }
 
-/// What a restore has done.
+/// The result of an in-place cluster restore.
 #[derive(Clone, Debug)]
 pub struct Restored {
-    /// The point that it has begun with.
+    /// The restore point that the restore started from.
     pub point: PointId,
-    /// The journals that it has replayed.
+    /// The number of replayed journals.
     pub journals: usize,
-    /// The shards of the cluster.
+    /// The number of shards in the cluster.
     pub shards: u32,
-    /// The keys of metadata.
+    /// The number of restored metadata keys.
     pub keys: usize,
-    /// Why newer points were passed over.
+    /// The reasons why newer restore points were skipped.
     pub skipped: Vec<String>,
-    /// What the journals lack.
+    /// Descriptions of the data that is missing from the journals.
     pub losses: Vec<String>,
-    /// Revisions of the lost etcd whose changes of metadata are in no journal, though later ones are.
+    /// The revisions of the lost metadata store whose changes are in no journal, although later
+    /// changes are.
     pub lost_revisions: Option<Range<u64>>,
     /// The shards that are not served until `vela repair` has run.
     pub waiting: Vec<u32>,
 }
 
-/// Where the journals are.
+/// The stores from which a restore reads the journals.
 struct Sources<'a, B> {
     buckets: Buckets<'a, B>,
     /// False if the journal bucket is lost.
@@ -93,10 +100,11 @@ fn overtaken<T>() -> Result<T, Error> {
     refuse("another `vela restore` of this cluster has begun meanwhile, and only that one counts")
 }
 
-/// Restores the cluster whose shards are in `files` into `etcd`.
+/// Restores the metadata store `etcd` of the cluster whose shards are in `files`.
 ///
 /// # Errors
-/// `Refused` with a text for the operator; otherwise those of the requests. The call may be repeated.
+/// Returns `Refused` with a message for the operator, or the error of a failed request. The call
+/// may be repeated.
 pub async fn restore<B: Bucket + 'static>(
     etcd: &impl CoordinationStore,
     files: &Files<B>,
@@ -104,11 +112,12 @@ pub async fn restore<B: Bucket + 'static>(
     request: &Request,
 ) -> Result<Restored, Error> {
     let storage = &files.bucket;
-    // A restore that cannot succeed must not fence a broker.
+    // Run all checks first, because a restore that cannot succeed must not fence any broker.
     let planned = Base::newest(storage).await?;
     planned.check(storage, request).await?;
     let (recorded, mut request) = (&planned.point.cluster.journal_url, request.clone());
-    // Any other `journalUrl` is that of detours, which the journals name themselves.
+    // Any other `journalUrl` refers to a fast store, whose URL is recorded in the journals
+    // themselves.
     let journal = match recorded.is_empty() || request.has_database {
         true => {
             request.journal_url.clone_from(recorded);
@@ -131,7 +140,8 @@ pub async fn restore<B: Bucket + 'static>(
     point.cluster = ClusterRecord {
         generation,
         migrating: false,
-        // The journals may have gone on in the new format.
+        // The journals may already contain data in the new format, so any pending upgrade counts as
+        // complete.
         earlier_format: 0,
         journal_url: request.journal_url.clone(),
         secret: request.secret.clone(),
@@ -143,13 +153,14 @@ pub async fn restore<B: Bucket + 'static>(
         let id = counter(number).at(storage.0.wall_ms());
         point.clone().store(storage, id, metadata.clone()).await?;
     }
-    // After the points: with a mark, an empty store of journals no longer counts as lost.
+    // Write the cluster markers only after the restore points, because an empty journal store with
+    // a marker no longer counts as lost.
     restore_mark(storage, &point.cluster).await?;
     restore_mark(journal, &point.cluster).await?;
 
     let target = Target::seize(etcd, &point.cluster).await?;
     target.fill(&point, counter(FIRST_POINTS), metadata).await?;
-    // A restore that begins after this look finds the points above.
+    // A restore that starts after this check will find the restore points stored above.
     if generation::last(storage).await? > generation {
         return overtaken();
     }
@@ -157,7 +168,7 @@ pub async fn restore<B: Bucket + 'static>(
     Ok(report)
 }
 
-/// Makes the last checks, and claims the next generation.
+/// Runs the final checks, and claims the next restore generation.
 async fn claim<B: Bucket>(
     etcd: &impl CoordinationStore,
     storage: &Client<B>,
@@ -183,9 +194,11 @@ async fn claim<B: Bucket>(
     if !request.salvage {
         Box::pin(planned.check_detours(storage, buckets)).await?;
     }
-    // Brokers that wait for their tables to be copied back would stop on finding empty ones, so only an accepted restore creates them.
+    // Create the database tables only once the restore is accepted. Brokers that are waiting for
+    // their tables to be copied back would stop if they found empty tables.
     etcd.initialize().await.map_err(etcd_error)?;
-    // A missing table does not prove that there are no keys: a restore of the database may have brought them back meanwhile.
+    // Check again, because a missing table does not prove that there are no keys: a database
+    // restore may have brought the keys back in the meantime.
     if !occupant.is_initialized {
         check_occupant().await?;
     }
@@ -200,7 +213,8 @@ async fn replay_newest<B: Bucket + 'static>(
     files: &Files<B>,
     sources: &Sources<'_, B>,
 ) -> Result<Replayed, Error> {
-    // A further pass follows only if a leader that still runs has stored a point, and may have trimmed the journals.
+    // The loop repeats only if a leader that is still running has stored a restore point, and so
+    // may have trimmed the journals.
     loop {
         let base = Base::newest(&files.bucket).await?;
         let newest = base.newest;

@@ -1,4 +1,5 @@
-//! Brings a restore point up to the fences of the journals. Each shard's highest epoch wins.
+//! Replays the journals on top of a restore point, up to their fences. For each shard, the highest
+//! epoch wins.
 
 use std::collections::BTreeMap;
 
@@ -15,39 +16,42 @@ use crate::points::{Key, Point};
 use crate::reader::{Found, MetadataLog, Reader};
 use crate::replica::number;
 
-/// Bytes of a segment.
+/// Target size of a segment in bytes.
 const SEGMENT_BYTES: u64 = 4 << 20;
-/// Epochs and table ids that each shard leaves out after a loss.
+/// Number of epochs and table ids that each shard skips after data was lost.
 const NUMBER_MARGIN: u64 = 1024;
 
-/// The cluster as its last receipt left it. Only the shards that wait for a repair have an owner.
+/// The cluster's state after replaying all confirmed writes. Only shards that need a repair have an
+/// owner.
 pub(super) struct Replayed {
     pub(super) point: Point,
     pub(super) metadata: Vec<Key>,
     pub(super) report: Restored,
 }
 
-/// One epoch of a shard, as its owner's journal ends it.
+/// The final state of one ownership epoch of a shard, according to the owner's journal.
 struct Tenure {
     shard: u32,
     epoch: u64,
     owner: BrokerId,
-    /// With all blocks up to the first that is missing; `None` if it is lost.
+    /// The manifest that includes all blocks up to the first missing block, or `None` if the
+    /// manifest is lost.
     manifest: Option<Manifest>,
     is_whole: bool,
 }
 
-/// A journal that is fenced and read.
+/// A journal that has been fenced and fully read.
 struct Ended {
     broker: BrokerId,
-    /// Its record, if it has a gap.
+    /// The journal's record, if the journal has a gap.
     broken: Option<JournalRecord>,
     tenures: Vec<Tenure>,
     metadata: MetadataLog,
     losses: Vec<String>,
 }
 
-/// Uploads what only a journal has of a shard. `None` if the point has all of that epoch.
+/// Uploads the blocks of a shard that exist only in the journal. Returns `None` if the restore
+/// point already has all data of that epoch.
 async fn conclude<B: Bucket + 'static>(
     files: &Files<B>,
     record: &ShardRecord,
@@ -84,7 +88,8 @@ async fn end_journal<B: Bucket + 'static>(
     sources: &Sources<'_, B>,
     (broker, mut record): (BrokerId, JournalRecord),
 ) -> Result<Ended, Error> {
-    // A broker gets shards only after it has written an object.
+    // A broker gets shards only after writing a journal object, so an owner's journal must have at
+    // least one object.
     let is_owner = point.shards.iter().any(|it| it.owner == broker);
     record.committed = record.committed.max(is_owner.into());
     let mut reader =
@@ -113,8 +118,8 @@ async fn end_journal<B: Bucket + 'static>(
     })
 }
 
-/// A segment beyond a manifest. Only committed blocks are uploaded, so it shows that a journal has lost its end, or is
-/// lost altogether.
+/// Returns the name of a segment that is newer than `manifest`, if any. Only committed blocks are
+/// uploaded, so such a segment proves that a journal has lost its end or is lost entirely.
 async fn segment_beyond(
     storage: &Client<impl Bucket>,
     manifest: &Manifest,
@@ -135,7 +140,8 @@ async fn segment_beyond(
     Ok(beyond)
 }
 
-/// Leaves out the ids of an owner that only lost objects have known of.
+/// Advances a manifest's ledger ids, epoch and table ids past any values that an owner may have
+/// used in lost journal objects.
 fn skip_ids(manifest: &mut Manifest, shards: u32) {
     let mark = number(&manifest.ledger_mark).unwrap_or(0) + LEDGER_MARGIN / u64::from(shards);
     manifest.ledger_mark = mark.to_string().into();
@@ -143,8 +149,9 @@ fn skip_ids(manifest: &mut Manifest, shards: u32) {
     manifest.last_table += NUMBER_MARGIN;
 }
 
-/// Gives each shard its last manifest. One that may lack blocks keeps its owner, as after a take-over that has failed, if
-/// the point has that broker's journal. Else it gets the id `starts`, which no broker has had.
+/// Gives each shard its last manifest. A shard that may lack blocks keeps its owner, as after a
+/// failed takeover, if the restore point has that broker's journal. Otherwise its owner becomes the
+/// id `starts`, which no broker has had.
 fn settle(point: &mut Point, mut tenures: Vec<Tenure>) {
     for record in &mut point.shards {
         (record.owner, record.next) = (0, 0);
@@ -165,8 +172,8 @@ fn settle(point: &mut Point, mut tenures: Vec<Tenure>) {
     }
 }
 
-/// Has the shards wait whose journal is not known, and keeps only the journals that a repair needs. Returns what shows
-/// a loss.
+/// Keeps shards whose journal is unknown out of service, and retains only the journal records that
+/// a repair needs. Returns descriptions of the detected losses.
 async fn hold_back(
     point: &mut Point,
     storage: &Client<impl Bucket>,
@@ -186,7 +193,8 @@ async fn hold_back(
         let free = point.shards.iter_mut().filter(|it| it.owner == 0);
         free.for_each(|it| skip_ids(&mut it.manifest, point.cluster.shards));
     }
-    // It has no object, which is a gap.
+    // This placeholder record claims one committed object that does not exist, so it is detected as
+    // a gap.
     let unknown = JournalRecord {
         name: "an unknown broker".into(),
         committed: 1,
@@ -203,7 +211,8 @@ async fn hold_back(
     Ok(losses)
 }
 
-/// Fences the journals that continue a point, and uploads the blocks that only they have.
+/// Fences the journals that continue a restore point, and uploads the blocks that exist only in
+/// those journals.
 pub(super) async fn replay<B: Bucket + 'static>(
     base: Base,
     files: &Files<B>,

@@ -1,7 +1,9 @@
-//! The point that a restore begins with, and what is checked of the buckets before anything is changed.
+//! Selects the restore point that a restore starts from, and checks the buckets before anything is
+//! changed.
 //!
-//! No broker is fenced yet, so a leader may store later points and delete what this one needs. A check therefore reports
-//! a loss only after another look at the points.
+//! No broker is fenced yet, so a leader may still store newer points and delete objects that the
+//! selected point needs. A check therefore reports a loss only after listing the restore points
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,20 +18,22 @@ use crate::points::{Key, PARTS, Point};
 use crate::reader::{Buckets, Reader};
 use crate::{BrokerId, join, reader};
 
-/// How long the bucket is watched for signs of life, milliseconds. A broker without etcd writes even if it is idle.
+/// How long the bucket is observed for writes of running brokers, in milliseconds. A broker that
+/// has lost its metadata store writes even when idle.
 const WATCH_MS: u64 = 2 * PROBE_MS + 500;
-/// Folders that are listed at once.
+/// Number of bucket folders that are listed concurrently.
 pub(super) const LISTS_AT_ONCE: usize = 16;
 
-/// Whether a prefix is that of a cluster, and not that of a single broker's backup.
+/// Returns whether a bucket prefix belongs to a cluster rather than to a single broker's backup.
 ///
 /// # Errors
-/// Those of the requests.
+/// Returns the error of a failed bucket request.
 pub async fn is_cluster(storage: &Client<impl Bucket>) -> Result<bool, Error> {
     Ok(join::has_objects(storage, PARTS).await? || read_mark(storage).await?.is_some())
 }
 
-/// The id of the cluster that a bucket belongs to; `None` if its mark is lost or damaged.
+/// Reads the id of the cluster that a bucket belongs to. Returns `None` if the bucket's cluster
+/// marker is lost or damaged.
 async fn read_mark(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
     match join::read_id(bucket).await {
         Err(Error::Damaged(_)) => Ok(None),
@@ -37,14 +41,14 @@ async fn read_mark(bucket: &Client<impl Bucket>) -> Result<Option<u64>, Error> {
     }
 }
 
-/// The newest point that can be read.
+/// The newest readable restore point, which a restore starts from.
 pub(super) struct Base {
     pub(super) id: PointId,
     pub(super) point: Point,
     pub(super) metadata: Vec<Key>,
-    /// The newest point that is listed.
+    /// The newest restore point in the bucket listing, readable or not.
     pub(super) newest: PointId,
-    /// Why each later point cannot be read.
+    /// The reason why each newer restore point could not be read.
     pub(super) skipped: Vec<String>,
 }
 
@@ -93,7 +97,8 @@ impl Base {
         refuse(format!("no restore point can be read: {first}"))
     }
 
-    /// Refuses a cluster that is not the one that the operator means.
+    /// Rejects the restore if the restore point does not belong to the cluster that the operator
+    /// specified.
     pub(super) async fn check(
         &self,
         storage: &Client<impl Bucket>,
@@ -121,7 +126,8 @@ impl Base {
         }
     }
 
-    /// False if the store of the journals is lost, which the operator has to confirm: a wrong URL looks the same.
+    /// Returns false if the journal bucket is lost. The operator must confirm that with
+    /// `--salvage`, because a wrong URL looks the same.
     pub(super) async fn has_journals(
         &self,
         journal: &Client<impl Bucket>,
@@ -150,7 +156,7 @@ impl Base {
         }
     }
 
-    /// Fails if a journal needs a detour whose store is empty or away.
+    /// Fails if a journal needs rows from a fast store that is empty or unavailable.
     pub(super) async fn check_detours<B: Bucket>(
         &self,
         storage: &Client<B>,
@@ -180,7 +186,8 @@ impl Base {
         checks.buffered(JOURNALS_AT_ONCE).try_collect().await
     }
 
-    /// Refuses to continue the point with the journals of a later generation, whose revisions are those of another etcd.
+    /// Rejects replaying journals of a later restore generation onto this point, because their
+    /// revisions refer to a different metadata store.
     pub(super) async fn check_lineage<B: Bucket>(
         &self,
         storage: &Client<B>,
@@ -200,7 +207,7 @@ impl Base {
         Ok(())
     }
 
-    /// Whether a restore has stored the point, and no broker has worked since.
+    /// Returns whether this point was stored by a restore and no broker has run since.
     pub(super) async fn is_unused(
         &self,
         buckets: &Buckets<'_, impl Bucket>,
@@ -209,7 +216,7 @@ impl Base {
         Ok(is_restored && buckets.after(self.point.starts).await?.is_empty())
     }
 
-    /// The journals that continue the point.
+    /// Returns the records of the journals that continue this restore point.
     pub(super) async fn journals(
         &self,
         buckets: &Buckets<'_, impl Bucket>,
@@ -225,7 +232,8 @@ impl Base {
         Ok(journals)
     }
 
-    /// Refuses a cluster that is writing. An idle one cannot be told from a dead one, and is fenced without harm.
+    /// Rejects the restore if brokers are still writing. An idle cluster is indistinguishable from
+    /// a dead cluster, and fencing it is harmless.
     pub(super) async fn await_silence<B: Bucket>(
         &self,
         storage: &Client<B>,

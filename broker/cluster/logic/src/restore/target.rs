@@ -1,4 +1,5 @@
-//! The etcd that a restore fills. Meanwhile it has the key `restore` in place of `cluster`, so no broker starts.
+//! Fills the metadata store during a restore. Until the restore completes, the store has the key
+//! `restore` instead of `cluster`, so no broker can start.
 
 use prost::Message;
 use vela_object_store::Error;
@@ -12,27 +13,28 @@ use crate::points::{Counter, Key, Point};
 use crate::replica::record;
 use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
 
-/// The key with the [`ClusterRecord`] while a restore is under way.
+/// The key that holds the [`ClusterRecord`] while a restore is in progress.
 const RESTORE: &str = "restore";
-/// Transactions between two lines of progress.
+/// Number of transactions between progress log lines.
 const PROGRESS_EVERY: usize = 256;
 
 fn put(key: impl Into<String>, record: &impl Message) -> Op {
     Op::Put(key.into(), record.encode_to_vec().into(), None)
 }
 
-/// What etcd has before a restore.
+/// The state of the metadata store before a restore.
 pub(super) struct Occupant {
-    /// False if the keys could not be read for lack of a table.
+    /// False if the keys could not be read because the database tables do not exist.
     pub(super) is_initialized: bool,
     is_vacant: bool,
     generation: u64,
-    /// Holds until a restore begins or ends.
+    /// Transaction checks that hold until a restore begins or ends.
     unchanged: [Check; 2],
 }
 
 impl Occupant {
-    /// `Refused` if etcd has another cluster than that with this id.
+    /// Reads the store's state. Fails with `Refused` if the store has a cluster with an id other
+    /// than `id`.
     pub(super) async fn read(etcd: &impl CoordinationStore, id: u64) -> Result<Self, Error> {
         let (entries, is_initialized) = match etcd.read("").await {
             Err(StoreError::Uninitialized(_)) => (Vec::new(), false),
@@ -54,24 +56,25 @@ impl Occupant {
         })
     }
 
-    /// Whether it is nothing, or what an interrupted restore has left.
+    /// Returns whether the store is empty or contains only the remains of an interrupted restore.
     pub(super) fn is_vacant(&self) -> bool {
         self.is_vacant
     }
 }
 
-/// An etcd that one restore has to itself.
+/// A metadata store to which one restore has exclusive access.
 pub(super) struct Target<'a, E> {
     etcd: &'a E,
-    /// Fails once a later restore has seized it.
+    /// A transaction check that fails once a later restore has taken over the store.
     guard: [Check; 1],
 }
 
 impl<'a, E: CoordinationStore> Target<'a, E> {
-    /// Shuts out earlier restores and brokers, and deletes their keys.
+    /// Takes exclusive access to the store: locks out earlier restores and brokers, and deletes
+    /// their keys.
     pub(super) async fn seize(etcd: &'a E, cluster: &ClusterRecord) -> Result<Self, Error> {
         let ops = [put(RESTORE, cluster), Op::Delete(CLUSTER.into())];
-        // A further pass follows only if an earlier restore has got there meanwhile.
+        // The loop repeats only if an earlier restore has changed the store concurrently.
         let seized = loop {
             let occupant = Occupant::read(etcd, cluster.id).await?;
             if occupant.generation > cluster.generation {
@@ -124,7 +127,7 @@ impl<'a, E: CoordinationStore> Target<'a, E> {
         Ok(())
     }
 
-    /// Writes the keys of a point.
+    /// Writes the keys of a restore point to the metadata store.
     pub(super) async fn fill(
         &self,
         point: &Point,
@@ -141,7 +144,7 @@ impl<'a, E: CoordinationStore> Target<'a, E> {
         self.commit_all(ops.chain([starts, counter.put()])).await
     }
 
-    /// Lets brokers in.
+    /// Completes the restore, which allows brokers to join.
     pub(super) async fn open(self, cluster: &ClusterRecord) -> Result<(), Error> {
         self.commit(&[put(CLUSTER, cluster), Op::Delete(RESTORE.into())])
             .await

@@ -1,10 +1,14 @@
-//! Notices a promoted standby that lacks the last changes, before their revision numbers are used again.
+//! Detects a promoted PostgreSQL standby that lacks the latest changes, before their revision
+//! numbers are reused.
 //!
-//! A broker uses only a server that it has verified. The first broker on a new server compares it with the journals, and records
-//! the revision and the stamp at which the server began. Every broker compares those with what it has seen earlier.
+//! A broker uses only a server that it has verified. The first broker to reach a new server
+//! compares it with the journals, and records the server's initial revision and stamp (the revision
+//! of the `stamp` key). Every broker compares those values with the values that it has seen
+//! earlier.
 //!
-//! A new owner serves a shard only after its journal has the stamp of the assignment, and the old server has answered once more.
-//! So the first broker finds that stamp, even if the owner is dead.
+//! A new owner serves a shard only after its journal has the stamp of the assignment and the old
+//! server has responded once more. The first broker on a new server therefore finds that stamp,
+//! even if the owner is dead.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -25,23 +29,25 @@ use crate::store::{Check, CoordinationStore, Entry, Op, StoreError};
 use crate::tasks::{Limit, Signal};
 
 const SERVERS: &str = "servers/";
-/// Records of servers that the store keeps. Then the oldest is deleted.
+/// Maximum number of server records in the metadata store. Beyond that, the oldest record is
+/// deleted.
 const SERVERS_MAX: usize = 64;
 
-/// The server that a broker uses.
+/// Tracks which metadata server a broker has verified and is using.
 #[derive(Default)]
 pub(super) struct Binding {
     /// The record of the last verified server; `None` for etcd.
     record: RefCell<Option<Entry>>,
-    /// The server that was examined last, whatever the outcome.
+    /// The id of the server that was last examined, whether or not it passed verification.
     examined: Cell<Option<u64>>,
     is_verified: Cell<bool>,
-    /// The start has begun to verify a server.
+    /// Whether server verification has been attempted during startup.
     has_tried: Cell<bool>,
-    /// Rises when the server changes.
+    /// A counter that increases whenever the server changes.
     term: Cell<u64>,
     changed: Signal,
-    /// No later server can lack this stamp unnoticed.
+    /// The highest metadata revision (stamp) whose loss on any later server is certain to be
+    /// detected.
     anchored: Cell<u64>,
     anchoring: Limit,
 }
@@ -55,7 +61,8 @@ impl Binding {
         self.term.get()
     }
 
-    /// Makes a request to a verified server. An answer that comes after a change of the server does not count.
+    /// Runs `request` if the current server is verified. A response that arrives after a server
+    /// change is discarded.
     pub(super) async fn request<T>(
         &self,
         request: impl Future<Output = Result<T, StoreError>>,
@@ -80,7 +87,7 @@ impl Binding {
     }
 }
 
-/// The revision and the stamp in a server's record.
+/// Parses a server's record into the revision and the stamp at which that server became active.
 fn beginning(record: &Entry) -> Option<(u64, u64)> {
     let (revision, stamp) = std::str::from_utf8(record.value.as_ref()?)
         .ok()?
@@ -88,12 +95,14 @@ fn beginning(record: &Entry) -> Option<(u64, u64)> {
     revision.parse().ok().zip(stamp.parse().ok())
 }
 
-/// A running broker waits for a store that refuses it, or whose tables are being restored.
+/// Converts any store error into a retriable error. A running broker waits even for a store that
+/// rejects it or whose tables are being restored.
 fn unavailable(error: StoreError) -> Error {
     Error::Local(error.to_string())
 }
 
-/// `Refused` if the store is `now` behind what this broker has seen, or was when one of the later `servers` began.
+/// Fails with `Refused` if the store is behind the revision and stamp that this broker has seen,
+/// either `now` or when any later server in `servers` became active.
 fn compare<H: Host>(node: &Node<H>, servers: &[Entry], now: (u64, u64)) -> Result<(), Error> {
     let guard = node.etcd.guard();
     let Some(own) = guard.binding.record.borrow().clone() else {
@@ -114,10 +123,10 @@ fn compare<H: Host>(node: &Node<H>, servers: &[Entry], now: (u64, u64)) -> Resul
     Ok(())
 }
 
-/// Lets the broker use the server that answers now.
+/// Verifies the server that currently responds, and allows the broker to use it.
 ///
 /// # Errors
-/// `Refused` if the server has lost changes; otherwise those of the requests.
+/// Returns `Refused` if the server has lost changes, or the error of a failed request.
 async fn verify<H: Host>(node: &Node<H>) -> Result<(), Error> {
     let guard = node.etcd.guard();
     let (store, binding) = (&guard.etcd, &guard.binding);
@@ -127,7 +136,8 @@ async fn verify<H: Host>(node: &Node<H>) -> Result<(), Error> {
         let Some(name) = server.map(|id| key(SERVERS, id)) else {
             break;
         };
-        // In this order: while a server has no record, no broker changes its stamp.
+        // Read the stamp before the server records: as long as a server has no record, no broker
+        // changes the stamp there.
         let (stamps, revision) = store.read(STAMP).await.map_err(unavailable)?;
         let (servers, _) = store.read(SERVERS).await.map_err(unavailable)?;
         compare(node, &servers, (revision, stamp_in(&stamps)))?;
@@ -160,7 +170,8 @@ async fn verify<H: Host>(node: &Node<H>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Reads the cluster's record at a start, and verifies the server. Formats before 11 have no records of servers.
+/// Reads the cluster's record at startup, and verifies the server. Formats before 11 have no server
+/// records.
 pub(crate) async fn connect<H: Host>(node: &Node<H>) -> Result<ClusterRecord, Error> {
     let guard = node.etcd.guard();
     if guard.binding.has_tried.get() {
@@ -191,13 +202,14 @@ async fn compare_with_bucket<H: Host>(node: &Node<H>) -> Result<(), Error> {
     };
     let outcome = Box::pin(compare).await;
     if matches!(outcome, Err(Error::Refused(_))) {
-        // A refused login is no evidence of a loss.
+        // Confirm that the store is accessible, because a rejected login is no evidence of lost
+        // changes.
         store.read(STAMP).await.map_err(unavailable)?;
     }
     outcome
 }
 
-/// Verifies each new server.
+/// Runs the task that verifies each new metadata server after a restart or failover.
 pub(super) async fn follow<H: Host>(node: Rc<Node<H>>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     loop {
@@ -222,7 +234,8 @@ pub(super) async fn follow<H: Host>(node: Rc<Node<H>>) {
     }
 }
 
-/// Returns when no failover can take back unnoticed what the broker has seen so far.
+/// Waits until a database failover can no longer silently lose any metadata change that the broker
+/// has seen so far.
 pub(crate) async fn anchor<H: Host>(node: &Node<H>) {
     let guard = node.etcd.guard();
     let (binding, wanted) = (&guard.binding, guard.stamp());
@@ -230,7 +243,7 @@ pub(crate) async fn anchor<H: Host>(node: &Node<H>) {
         if binding.has_server() && binding.anchored.get() < wanted {
             let stamp = guard.stamp();
             node.journal.flush().await;
-            // The monitor reports a failure.
+            // `Monitor` reports a failed request, so just retry.
             while node.etcd.read(STAMP).await.is_err() {
                 node.sleep(RETRY_MS).await;
             }
@@ -240,14 +253,16 @@ pub(crate) async fn anchor<H: Host>(node: &Node<H>) {
     binding.anchoring.run(1, anchor).await;
 }
 
-/// Marks the store that has lost changes. That fails all transactions, stops the other brokers, and refuses starts until a restore.
-/// The bucket is left alone, so an operator can still return to a server that has everything.
+/// Marks a metadata store that has lost changes. The mark fails all transactions, stops the other
+/// brokers, and blocks startups until a restore. The bucket is not modified, so an operator can
+/// still switch back to a server that has all changes.
 pub(super) async fn stop_all<H: Host>(node: &Node<H>) {
     let (guard, mut failure) = (node.etcd.guard(), None);
     let (store, own) = (&guard.etcd, node.replica.borrow().cluster.0.id);
     let stale = guard.binding.examined.get();
     let mark = async || {
-        // A former primary and the real one may answer by turns. Another server is marked only if it has lost changes too.
+        // A former primary and the real primary may respond alternately. Mark a different server
+        // only if it has lost changes too.
         if store.bind().await.map_err(etcd_error)? != stale {
             guard.binding.is_verified.set(false);
             match Box::pin(verify(node)).await {
@@ -255,7 +270,7 @@ pub(super) async fn stop_all<H: Host>(node: &Node<H>) {
                 outcome => return outcome,
             }
         }
-        // The address may lead to another cluster now.
+        // Check the cluster id, because the address may now point to another cluster.
         if read_record(store).await?.id == own {
             let name = ended_key(guard.generation.get());
             let put = Op::Put(

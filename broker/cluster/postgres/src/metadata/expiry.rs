@@ -1,26 +1,27 @@
-//! For how long leases could be renewed, as one client has seen it. A fail-over must end no lease.
+//! Tracks, from one client's view, for how long the database has been available for lease renewals.
+//! A failover must not expire any lease.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use vela_cluster::store::Lease;
 
-/// Time between two looks at the leases.
+/// Interval between checks for expired leases.
 pub(super) const SWEEP: Duration = Duration::from_millis(700);
-/// A longer time between two good looks counts as an outage.
+/// A longer interval between two successful lease checks counts as an outage.
 const GAP: Duration = Duration::from_secs(3);
 
 /// A lease, and the server's time of its last renewal.
 type Renewal = (Lease, SystemTime);
 
 pub(super) struct Witness {
-    /// When each was first seen.
+    /// The time at which this client first saw each renewal.
     renewals: BTreeMap<Renewal, Instant>,
-    /// After an outage, others may take so much longer to connect.
+    /// The extra time that other clients may need to reconnect after an outage.
     grace: Duration,
     had_outage: bool,
     asked: Option<Instant>,
-    /// The first and the last of the good looks in a row.
+    /// The times of the first and the last lease check in the current series of successful checks.
     good: Option<(Instant, Instant)>,
 }
 
@@ -35,7 +36,7 @@ impl Witness {
         }
     }
 
-    /// Whether nobody looks regularly.
+    /// Returns whether no task is checking the leases regularly.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
         self.asked.is_none_or(|it| now - it > SWEEP * 5 / 4)
     }
@@ -54,7 +55,8 @@ impl Witness {
         now.saturating_duration_since(*self.renewals.get(&renewal).unwrap_or(&now))
     }
 
-    /// A look has ended. Returns for how long everybody has been able to commit.
+    /// Records the outcome of a lease check. Returns for how long all clients have been able to
+    /// commit.
     pub(super) fn note(&mut self, now: Instant, is_good: bool) -> Duration {
         if !is_good || self.good.is_some_and(|(_, last)| now - last > GAP) {
             (self.had_outage, self.good) = (true, None);

@@ -1,4 +1,5 @@
-//! A cluster's metadata in PostgreSQL, with etcd's revisions, transactions, leases and watches.
+//! Stores a cluster's metadata in PostgreSQL, emulating etcd's revisions, transactions, leases and
+//! watches.
 
 mod expiry;
 mod renewals;
@@ -36,22 +37,25 @@ static SCHEMA: Schema = Schema {
     probe: "insert into vela_leases values (-txid_current(), '', 0, now()); delete from vela_leases where id = -txid_current()",
 };
 
-/// A request about keys is given up after this silence.
+/// A request for keys times out after this long without any data from the server.
 const SILENCE: Duration = Duration::from_secs(5);
-/// The same for a poll, and for a request about leases.
+/// The idle timeout for watch polls and lease requests.
 const SHORT_SILENCE: Duration = Duration::from_secs(2);
-/// A watch pauses for an eighth of the time since the last change, within these bounds.
+/// Bounds of a watch's polling interval, which is an eighth of the time since the last change.
 const POLL_MIN: Duration = Duration::from_millis(5);
 const POLL_MAX: Duration = Duration::from_millis(100);
-/// Bytes of a key that the index has. An entry of a B-tree is limited to 2,704.
+/// Number of leading key bytes that are stored in the index. A B-tree entry is limited to 2,704
+/// bytes.
 const ID_BYTES: usize = 512;
-/// Time between two looks for tombstones that are an hour old.
+/// Interval between compactions, which delete tombstones that are at least an hour old.
 const COMPACTION: Duration = Duration::from_secs(60);
 
-/// Tells this server, and this copy of the tables, from all others. The time is only compared for equality.
+/// An SQL expression that uniquely identifies this server process and this copy of the tables. The
+/// start time is only compared for equality.
 const SERVER: &str = "((extract(epoch from pg_postmaster_start_time()) * 1e6)::int8 # (coalesce(pg_relation_filenode('vela_head'), 0)::int8 << 30))";
 
-/// Goes before keys, as a row without one. A new cluster is at revision 1.
+/// Returns the query for the header row, which has a null key and precedes the key rows. A new
+/// cluster is at revision 1.
 fn head() -> String {
     format!(
         "select null::bytea, null::bytea, coalesce(max(revision), 1), coalesce(max(compacted), 0), {SERVER} from vela_head where cluster = $1"
@@ -65,7 +69,7 @@ fn check_server(bound: Option<u64>, server: u64) -> Result<(), StoreError> {
         .ok_or(StoreError::ServerChanged)
 }
 
-/// Keys as of one revision.
+/// A consistent set of keys as of one revision.
 #[derive(Default)]
 struct Snapshot {
     entries: Vec<Entry>,
@@ -73,9 +77,9 @@ struct Snapshot {
     compacted: u64,
 }
 
-/// A row of a snapshot.
+/// A result row of a snapshot query.
 enum Part {
-    /// The revision, the compacted revision and the server.
+    /// The header row: the current revision, the compacted revision and the server id.
     Head(u64, u64, u64),
     Key(Entry),
 }
@@ -100,7 +104,8 @@ fn signed(number: u64) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
 
-/// A short key itself, or the beginning of a long one with its hash.
+/// Returns the index id of a key: a short key unchanged, or the prefix of a long key followed by
+/// its hash.
 fn id(key: &str) -> Vec<u8> {
     match key.as_bytes().get(..ID_BYTES) {
         Some(beginning) => [beginning, &[0], digest(&SHA256, key.as_bytes()).as_ref()].concat(),
@@ -119,18 +124,21 @@ fn error(failure: Failure) -> StoreError {
     }
 }
 
-/// The keys of one cluster. It connects on demand, and needs a runtime with sockets and timers.
+/// The metadata store of one cluster in PostgreSQL. Connects on demand, and needs a Tokio runtime
+/// with I/O and timers.
 ///
-/// The server has no timers, so leases run out only while some client watches, or renews its own.
+/// The server has no timers, so leases expire only while some client runs a watch or renews its own
+/// lease.
 pub struct Metadata {
     target: Target,
     cluster: String,
-    /// See [`CoordinationStore::bind`].
+    /// The id of the server that this client is bound to. See [`CoordinationStore::bind`].
     server: Cell<Option<u64>>,
     keys: Pool,
-    /// No read waits for the lock that commits take.
+    /// Separate connections for reads, so that no read waits for the lock that commits take.
     reads: Pool,
-    /// No renewal waits behind a large request or answer.
+    /// Separate connections for leases, so that no renewal waits behind a large request or
+    /// response.
     leases: Pool,
     renewals: Renewals,
     polls: Pool,
@@ -147,7 +155,7 @@ impl fmt::Debug for Metadata {
 }
 
 impl Metadata {
-    /// Makes no request.
+    /// Creates the client without connecting.
     pub fn new(location: Location, cluster: &str) -> Self {
         Self {
             witness: RefCell::new(Witness::new(location.connect_timeout)),
@@ -171,7 +179,9 @@ impl Metadata {
         request: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
     ) -> Result<T, StoreError> {
         let request = async |connection: &mut Connection| {
-            // The primary may have been replaced. A failed login closes nothing, since the open connections are then all there is.
+            // Reconnect after a failed request, because the primary may have changed. A failed
+            // login closes no connection, because the open connections are then the only usable
+            // ones.
             (request(connection).await).inspect_err(|_| {
                 self.target
                     .reconnect([&self.keys, &self.reads, &self.leases, &self.polls])
@@ -182,7 +192,7 @@ impl Metadata {
             .map_err(error)
     }
 
-    /// `$1` is the cluster.
+    /// Runs one statement in a transaction. The cluster name is prepended to `parameters`, as `$1`.
     async fn transact<T>(
         &self,
         (pool, limit): (&Pool, Duration),
@@ -256,7 +266,8 @@ impl Metadata {
                         &[(&signed(known), Type::INT8)],
                     )
                     .await?;
-                // A database that has gone back is noticed by the read that follows this error.
+                // If the database was rolled back, the full read that follows this error detects
+                // the rollback.
                 if !(news.compacted..=news.revision).contains(&known) {
                     return Err(StoreError::Compacted);
                 }
@@ -274,7 +285,7 @@ impl Metadata {
         }
     }
 
-    /// Does what etcd does by its own timers.
+    /// Expires leases and compacts tombstones periodically, which etcd does on the server side.
     async fn tend(&self) -> Result<Infallible, StoreError> {
         loop {
             self.sweep().await?;
@@ -290,7 +301,8 @@ impl Metadata {
         }
     }
 
-    /// It only warns: the metadata has no other place to go, and the bucket can restore it.
+    /// Warns if the database is not durable. This is only a warning, because the metadata has no
+    /// alternative store and can be restored from the bucket.
     async fn check_durability(&self) -> Result<(), StoreError> {
         let is_durable = self.run(&self.keys, Health::read).await?.is_durable();
         if self.is_durable.replace(is_durable) && !is_durable {
@@ -318,10 +330,12 @@ impl Metadata {
         Ok(())
     }
 
-    /// Ends the leases that this client has seen unchanged for their whole time, while their owners could have renewed them. Returns
-    /// the number of the others that are overdue by the server's clock, which ends none because it can jump.
+    /// Expires the leases that this client has seen unrenewed for their full duration while the
+    /// database was available. Returns the number of other leases that are overdue by the server's
+    /// clock. That clock can jump, so it never expires a lease.
     ///
-    /// Judging and ending are two requests: one alone might be carried out after a long stall of the server.
+    /// Checking and expiring are separate requests, because a single request might execute after a
+    /// long stall of the server.
     async fn sweep(&self) -> Result<usize, StoreError> {
         let text = "select id, seconds, renewed, abs(extract(epoch from clock_timestamp() - renewed)) > seconds from vela_leases \
             where id > 0 and cluster = $1";
@@ -356,10 +370,11 @@ impl Metadata {
         Ok(staying)
     }
 
-    /// Returns when no lease is overdue. After the death of all brokers that takes as long as their leases.
+    /// Waits until no lease is overdue. If all brokers are dead, this takes as long as their lease
+    /// duration.
     ///
     /// # Errors
-    /// That of a request.
+    /// Returns the error of a failed request.
     pub async fn end_overdue_leases(&self) -> Result<(), StoreError> {
         while self.sweep().await? > 0 {
             sleep(SWEEP).await;
@@ -383,7 +398,8 @@ impl Metadata {
 
 impl CoordinationStore for Metadata {
     async fn initialize(&self) -> Result<(), StoreError> {
-        // A failed `pg_restore` can leave keys above the head, which every watch would then bring again.
+        // Raise the head revision to that of the newest key. A failed `pg_restore` can leave keys
+        // above the head revision, which every watch would then return repeatedly.
         let text = "insert into vela_head select $1, coalesce(max(revision), 1) from vela_keys where cluster = $1 and revision > 0 \
             on conflict (cluster) do update set revision = greatest(vela_head.revision, excluded.revision)";
         let target = Target::new(self.target.location.clone(), &SCHEMA, Access::Create);
@@ -398,7 +414,7 @@ impl CoordinationStore for Metadata {
     }
 
     async fn bind(&self) -> Result<Option<u64>, StoreError> {
-        // Idle connections may still lead to the former primary.
+        // Idle connections may still be connected to the former primary.
         self.target
             .reconnect([&self.keys, &self.reads, &self.leases, &self.polls]);
         let text = format!(
@@ -420,7 +436,7 @@ impl CoordinationStore for Metadata {
             .as_bytes()
             .get(..ID_BYTES)
             .unwrap_or(prefix.as_bytes());
-        // UTF-8 has no such byte.
+        // The byte 0xff never occurs in UTF-8, so this is an exclusive upper bound for the prefix.
         let end = [start, &[0xff]].concat();
         let bounds: [Parameter<'_>; _] = [(&start, Type::BYTEA), (&end, Type::BYTEA)];
         let mut found = self
@@ -488,7 +504,8 @@ impl CoordinationStore for Metadata {
     }
 
     async fn grant(&self, seconds: u64) -> Result<Lease, StoreError> {
-        // A sequence would repeat its numbers in a database that has gone back.
+        // Use a random lease id, because a sequence would repeat its numbers after a database
+        // rollback.
         let random = generate(&SystemRandom::new())
             .map_err(|_| StoreError::Refused("the system gives no random numbers".into()))?;
         let lease = i64::from_le_bytes(random.expose()) & i64::MAX | 1;
@@ -512,7 +529,7 @@ impl CoordinationStore for Metadata {
             Ok(!renewed.is_empty())
         };
         let is_running = self.renewals.share(lease, request).await?;
-        // A command watches nothing.
+        // CLI commands run no watch, so they must expire overdue leases here.
         if self.witness.borrow().is_idle(Instant::now()) {
             self.sweep().await?;
         }

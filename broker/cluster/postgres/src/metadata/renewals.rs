@@ -1,5 +1,5 @@
-//! Renewals of a lease update one row, so they commit one after another. Waiting renewals therefore share the next request:
-//! while commits are slow, they would otherwise queue until all of them time out.
+//! Coalesces concurrent lease renewals. Renewals of a lease update the same row and so commit
+//! sequentially. Without coalescing, slow commits would make renewals queue up until all time out.
 
 use std::cell::Cell;
 
@@ -11,12 +11,13 @@ type Outcome = Result<bool, StoreError>;
 #[derive(Default)]
 pub(super) struct Renewals {
     started: Cell<u64>,
-    /// The number, the lease and the outcome of the last request that has ended.
+    /// The sequence number, the lease and the outcome of the last completed renewal request.
     last: Mutex<Option<(u64, Lease, Outcome)>>,
 }
 
 impl Renewals {
-    /// Returns the outcome of a request that began after this call: that of another caller, or else `request`.
+    /// Returns the outcome of a renewal that started after this call: another caller's renewal if
+    /// there is one, or else that of `request`.
     pub(super) async fn share(
         &self,
         lease: Lease,

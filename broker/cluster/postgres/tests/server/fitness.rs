@@ -1,4 +1,5 @@
-//! The conditions for a receipt, and what a take-over or a repair needs.
+//! Tests the durability conditions for journal appends, and the database access that a takeover or
+//! a repair needs.
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -107,7 +108,8 @@ async fn a_fence_passes_an_abandoned_insert_and_a_read_only_server_is_not_lost()
 async fn the_wording_of_an_error_does_not_decide_whether_a_server_has_the_database() {
     let mut servers = Servers::start(1, false);
     let url = servers.ask("db.url");
-    // The server quotes this name in its error.
+    // The server quotes the database name in its error, so this name makes the error resemble a
+    // rejected login.
     let missing = open(&format!("{url}?dbname=it%20refuses%20the%20login"))
         .has("1")
         .await;

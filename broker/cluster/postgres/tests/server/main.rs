@@ -1,4 +1,5 @@
-//! The store against a real PostgreSQL. `scripts/test postgres` provides its programs, and runs these tests.
+//! Tests the journal store against a real PostgreSQL. `scripts/test postgres` provides the server
+//! binaries and runs these tests.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
@@ -183,7 +184,7 @@ async fn only_a_primary_whose_standby_confirms_gives_answers() {
     }
     servers.until(&count, "0").await;
 
-    // The first host goes on as a primary, and then hangs.
+    // After the failover, the first host keeps running as a stale primary, and later hangs.
     servers.ask("db.heal(), db.promote()");
     create(&writer, "f").await.unwrap();
     assert_eq!(reader.has("f").await, Ok(true));
@@ -205,7 +206,8 @@ async fn only_a_primary_whose_standby_confirms_gives_answers() {
     );
 }
 
-/// Each case is a query with `~` for the folder of the files, and a part of its error if it has one.
+/// Tries to log in for each case. A case is a URL query string, in which `~` stands for the
+/// certificate folder, and a substring of the expected error, if any.
 async fn log_in(servers: &mut Servers, cases: &[(&str, &str)]) {
     let url = servers.ask("db.url");
     for (query, cause) in cases {
@@ -245,7 +247,8 @@ const LOGINS: &[(&str, &str)] = &[
     ("password=&passfile=~/public", "chmod 600"),
 ];
 
-/// The server has a self-signed certificate now, and asks for the client's.
+/// The login cases after the server has switched to a self-signed certificate and requires a client
+/// certificate.
 const LATER_LOGINS: &[(&str, &str)] = &[
     (
         "sslmode=verify-full&sslrootcert=~/other.pem&password=&sslcert=~/vela.pem&sslkey=~/vela.key",

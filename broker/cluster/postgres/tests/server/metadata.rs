@@ -1,4 +1,4 @@
-//! The metadata store.
+//! Tests the metadata store against a real PostgreSQL.
 
 use std::time::Duration;
 
@@ -89,7 +89,7 @@ async fn a_change_that_no_standby_has_is_not_shown_and_an_outage_ends_no_lease()
     timeout(Duration::from_secs(2), watcher.end_overdue_leases())
         .await
         .unwrap_err();
-    // A renewal can fail so soon after the outage, and a broker would repeat it.
+    // A renewal can still fail right after the outage, so retry as a broker would.
     let renewal = async {
         loop {
             match writer.renew(lease).await {

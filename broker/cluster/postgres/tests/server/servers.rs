@@ -1,4 +1,4 @@
-//! Real servers on loopback.
+//! Starts real PostgreSQL servers on loopback for the tests.
 
 use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader, Write};
@@ -11,7 +11,8 @@ use tempfile::TempDir;
 
 pub(crate) struct Servers {
     harness: Child,
-    /// Has `ca`, `other`, `server` and `vela`, each as `.pem` and `.key`. The first two are authorities.
+    /// Contains the certificates `ca`, `other`, `server` and `vela`, each as `.pem` and `.key`. The
+    /// first two are certificate authorities.
     pub(crate) folder: TempDir,
 }
 
@@ -51,7 +52,8 @@ fn write_certificates(folder: &TempDir) {
 
 impl Servers {
     pub(crate) fn start(standbys: usize, has_tls: bool) -> Self {
-        // The path of a socket must be short, and the server may run as another user.
+        // Use `/tmp`, because a Unix socket path must be short and the server may run as another
+        // user.
         let folder = tempfile::tempdir_in("/tmp").unwrap();
         fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
         write_certificates(&folder);
@@ -72,7 +74,8 @@ impl Servers {
         Self { harness, folder }
     }
 
-    /// The value of an expression about `db`, a `harness.postgres.Postgres`.
+    /// Evaluates a Python expression in the test harness, where `db` is a
+    /// `harness.postgres.Postgres`, and returns its value.
     pub(crate) fn ask(&mut self, expression: &str) -> String {
         writeln!(self.harness.stdin.as_mut().unwrap(), "{expression}").unwrap();
         let answer = BufReader::new(self.harness.stdout.as_mut().unwrap())
@@ -81,7 +84,7 @@ impl Servers {
         answer.expect(expression).unwrap()
     }
 
-    /// As the superuser of the primary.
+    /// Runs SQL on the primary as the superuser.
     pub(crate) fn sql(&mut self, text: &str) -> String {
         self.ask(&format!("db.sql({text:?})"))
     }
@@ -102,7 +105,7 @@ impl Servers {
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        // That closes its input first.
+        // `wait` first closes the harness's stdin, which makes the harness exit.
         self.harness.wait().unwrap();
     }
 }

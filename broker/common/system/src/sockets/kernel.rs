@@ -1,4 +1,5 @@
-//! The socket options and queries behind the budget. Sizes are the kernel's own, which include its overhead.
+//! The socket options and queries that implement the socket buffer budget. Sizes are as the kernel
+//! counts them, including its overhead.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -9,7 +10,8 @@ use libc::{IPPROTO_TCP, SOL_SOCKET, c_int};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{AddressFamily, SocketType};
 
-/// Says which buffers the kernel must not tune. Setting a buffer's size locks it.
+/// The socket option that selects which buffers the kernel must not auto-tune. Setting a buffer's
+/// size also locks that buffer.
 const SO_BUF_LOCK: c_int = 72;
 const RECEIVE_LOCK: usize = 2;
 
@@ -27,7 +29,8 @@ fn set(socket: BorrowedFd<'_>, level: c_int, name: c_int, value: usize) -> io::R
     checked(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, pointer, len) })
 }
 
-/// Reads an option that consists of 32-bit words. Those that an older kernel lacks are `u32::MAX`.
+/// Reads a socket option that consists of 32-bit words. Words that an older kernel does not provide
+/// are `u32::MAX`.
 fn get<const N: usize>(
     socket: BorrowedFd<'_>,
     level: c_int,
@@ -42,7 +45,7 @@ fn get<const N: usize>(
 
 fn count(socket: BorrowedFd<'_>, request: libc::Ioctl) -> io::Result<usize> {
     let mut bytes: c_int = 0;
-    // SAFETY: both requests of this module write one int.
+    // SAFETY: both ioctl requests used in this module write one int.
     checked(unsafe { libc::ioctl(socket.as_raw_fd(), request, &raw mut bytes) })?;
     Ok(usize::try_from(bytes).unwrap_or(0))
 }
@@ -52,17 +55,20 @@ fn sysctl(path: &str) -> Option<usize> {
     text.split_whitespace().last()?.parse().ok()
 }
 
-/// The limit of the kernel's own tuning, or its default.
+/// Returns the maximum of the kernel's receive buffer auto-tuning (`tcp_rmem`), or its default if
+/// unreadable.
 pub(super) fn largest_receive_buffer() -> usize {
     sysctl("ipv4/tcp_rmem").unwrap_or(6 << 20)
 }
 
-/// The limit of [`set_receive_buffer`], or its default: a container may not see the value.
+/// Returns the largest size that [`set_receive_buffer`] can set. Falls back to the default, because
+/// a container may not see `rmem_max`.
 pub(super) fn largest_settable_buffer() -> usize {
     2 * sysctl("core/rmem_max").unwrap_or(208 << 10)
 }
 
-/// Whether the kernel closes the window of a full buffer, whatever its scale. That is off by default.
+/// Returns whether the kernel closes the TCP window of a full buffer regardless of the window
+/// scale. This is off by default.
 pub(super) fn shrinks_windows() -> bool {
     sysctl("ipv4/tcp_shrink_window") == Some(1)
 }
@@ -76,7 +82,7 @@ pub(super) fn unlock_both(socket: BorrowedFd<'_>) -> io::Result<()> {
     set(socket, SOL_SOCKET, SO_BUF_LOCK, 0)
 }
 
-/// Lets the kernel tune the send buffer, and only that.
+/// Locks the size of the receive buffer, and lets the kernel auto-tune only the send buffer.
 pub(super) fn lock_only_receiving(socket: BorrowedFd<'_>) -> io::Result<()> {
     set(socket, SOL_SOCKET, SO_BUF_LOCK, RECEIVE_LOCK)
 }
@@ -89,17 +95,20 @@ pub(super) fn receive_buffer(socket: BorrowedFd<'_>) -> io::Result<usize> {
     get(socket, SOL_SOCKET, libc::SO_RCVBUF).map(|[bytes]| bytes)
 }
 
-/// The kernel grants at most twice `net.core.rmem_max`, which is often only 416 KiB.
+/// Sets the receive buffer size. The kernel grants at most twice `net.core.rmem_max`, which is
+/// often only 416 KiB.
 pub(super) fn set_receive_buffer(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     set(socket, SOL_SOCKET, libc::SO_RCVBUF, bytes / 2)
 }
 
-/// Enlarges the receive buffer to about `bytes`, also beyond `net.core.rmem_max`: the kernel makes an unlocked buffer
-/// large enough for its low-water mark (`tcp_set_rcvlowat`). Only the socket's owner may call this, since it sets that mark too.
+/// Enlarges the receive buffer to about `bytes`, even beyond `net.core.rmem_max`. This works
+/// because the kernel grows an unlocked buffer to fit its low-water mark (`tcp_set_rcvlowat`). Only
+/// the socket's owner may call this, because the owner also sets that mark.
 pub(super) fn enlarge_receive_buffer(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     let [mark] = get(socket, SOL_SOCKET, libc::SO_RCVLOWAT)?;
     unlock_both(socket)?;
-    // The buffer for a mark is one to four times its size, by the overhead of the packets. So this approaches from below.
+    // The kernel sizes the buffer at one to four times the mark, depending on packet overhead, so
+    // approach the target from below.
     let mut trial = bytes / 4;
     let enlarged = (0..4).try_for_each(|_| {
         set(socket, SOL_SOCKET, libc::SO_RCVLOWAT, trial)?;
@@ -110,7 +119,8 @@ pub(super) fn enlarge_receive_buffer(socket: BorrowedFd<'_>, bytes: usize) -> io
     lock_only_receiving(socket).and(enlarged)
 }
 
-/// The kernel adjusts the largest window only for a buffer that it tunes itself.
+/// Sets the maximum TCP window. The kernel adjusts this limit automatically only for buffers that
+/// it auto-tunes.
 pub(super) fn limit_window(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     set(socket, IPPROTO_TCP, libc::TCP_WINDOW_CLAMP, bytes)
 }
@@ -119,33 +129,35 @@ pub(super) fn set_send_buffer(socket: BorrowedFd<'_>, bytes: usize) -> io::Resul
     set(socket, SOL_SOCKET, libc::SO_SNDBUF, bytes / 2)
 }
 
-/// The socket polls as writable only while less than half of `bytes` is unsent. 0 restores the system's default.
+/// Makes the socket poll as writable only while less than half of `bytes` is unsent. 0 restores the
+/// system default.
 pub(super) fn set_unsent_mark(socket: BorrowedFd<'_>, bytes: usize) -> io::Result<()> {
     set(socket, IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, bytes)
 }
 
-/// Bytes that were written, and that the peer has not acknowledged.
+/// Returns the number of written bytes that the peer has not acknowledged.
 pub(super) fn unacknowledged(socket: BorrowedFd<'_>) -> io::Result<usize> {
     count(socket, libc::TIOCOUTQ)
 }
 
-/// Bytes that were written, and not transmitted.
+/// Returns the number of written bytes that have not been transmitted yet.
 pub(super) fn unsent(socket: BorrowedFd<'_>) -> io::Result<usize> {
     count(socket, libc::SIOCOUTQNSD as libc::Ioctl)
 }
 
-/// The memory of the receive queue.
+/// Returns the kernel memory used by the receive queue, in bytes.
 pub(super) fn received_memory(socket: BorrowedFd<'_>) -> io::Result<usize> {
     get(socket, SOL_SOCKET, libc::SO_MEMINFO).map(|[received]| received)
 }
 
-/// The memory of both queues.
+/// Returns the kernel memory used by the receive and send queues, in bytes.
 pub(super) fn queued_memory(socket: BorrowedFd<'_>) -> io::Result<usize> {
     let [received, _, _, _, _, written] = get(socket, SOL_SOCKET, libc::SO_MEMINFO)?;
     Ok(received + written)
 }
 
-/// Whether the socket is writable. If it is not, the kernel will report when it is, also to an edge-triggered epoll.
+/// Returns whether the socket is writable. If not, the kernel will report when it becomes writable,
+/// even to an edge-triggered epoll.
 pub(super) fn is_writable(socket: BorrowedFd<'_>) -> io::Result<bool> {
     let mut polled = [PollFd::from_borrowed_fd(socket, PollFlags::OUT)];
     rustix::io::retry_on_intr(|| poll(&mut polled, Some(&Timespec::default())))?;
@@ -157,20 +169,21 @@ pub(super) fn is_writable(socket: BorrowedFd<'_>) -> io::Result<bool> {
     }
 }
 
-/// What TCP knows of a connection's network path.
+/// The `TCP_INFO` statistics of a connection's network path.
 pub(super) struct Path {
-    /// The shortest recent round trip.
+    /// The shortest recent round-trip time.
     pub(super) round_trip: Duration,
     /// Bytes that may be in flight by the next round trip.
     pub(super) send_window: usize,
-    /// The window that the peer was last offered. Linux tells it since 6.2.
+    /// The receive window last advertised to the peer. Available since Linux 6.2.
     pub(super) receive_window: Option<usize>,
-    /// The largest window that the kernel would offer now.
+    /// The largest receive window that the kernel would advertise now.
     pub(super) receive_window_bound: usize,
 }
 
 pub(super) fn path(socket: BorrowedFd<'_>) -> io::Result<Path> {
-    // `struct tcp_info` of linux/tcp.h. The C library's declaration ends before `min_rtt`.
+    // The array is `struct tcp_info` from linux/tcp.h. The C library's declaration ends before
+    // `min_rtt`.
     let info: [usize; 59] = get(socket, IPPROTO_TCP, libc::TCP_INFO)?;
     let (snd_mss, rtt, snd_cwnd, min_rtt, snd_wnd) =
         (info[4], info[17], info[20], info[37], info[57]);

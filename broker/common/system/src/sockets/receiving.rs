@@ -1,7 +1,8 @@
-//! Sizes the receive buffer of one socket, in place of the kernel's own tuning.
+//! Sizes the receive buffer of one socket, replacing the kernel's auto-tuning.
 //!
-//! A buffer must not shrink below the window that its peer was offered. The kernel would drop packets, and the peer would repeat
-//! them at ever longer intervals. So the window is lowered first, and the buffer follows as the peer uses up the old one.
+//! A buffer must not shrink below the window that was advertised to the peer. The kernel would drop
+//! packets, and the peer would retransmit them with growing backoff. So the window is lowered
+//! first, and the buffer shrinks as the peer uses up the old window.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -10,24 +11,28 @@ use std::time::{Duration, Instant};
 
 use super::{SocketBudget, kernel};
 
-/// The buffer of a new socket while memory is plentiful, in bytes. It is enough for a short link.
+/// The receive buffer size in bytes of a new socket while memory is plentiful. This is enough for a
+/// low-latency link.
 const USUAL: usize = 256 << 10;
 /// A socket is busy if it receives a quarter of its buffer within this time.
 const BUSY_TIME: Duration = Duration::from_secs(2);
-/// An idle peer never uses up its window. After this time, it loses what exceeds its share if others need the memory.
+/// Idle time after which a socket's buffer is cut to its share if other sockets need the memory.
+/// This is needed because an idle peer never uses up its window.
 const ABANDONED_TIME: Duration = Duration::from_secs(60);
-/// The round trip from which a link counts as long. A shorter one still waits about as long for its thread's next turn.
+/// The round-trip time from which a link counts as high-latency. Data on a faster link still waits
+/// about this long for the next event loop iteration.
 const LONG_LINK: Duration = Duration::from_millis(2);
 
-/// Sizes are bytes.
+/// The sizing state of one socket's receive buffer. All sizes are in bytes.
 pub(super) struct ReceiveBuffer {
-    /// The size that the socket should have, and the size that it has and is charged for.
+    /// The desired buffer size, and the actual size that is charged to the budget.
     target: u32,
     size: u32,
-    /// While the buffer shrinks: a bound of the window that the peer may still use.
+    /// While the buffer is shrinking, an upper bound on the advertised window that the peer may
+    /// still use.
     offered: u32,
     is_busy: bool,
-    /// The bytes that were read since that time.
+    /// The bytes read since the time `since`.
     received: u32,
     since: Instant,
 }
@@ -45,7 +50,8 @@ impl ReceiveBuffer {
     }
 
     pub(super) fn open(&mut self, budget: &SocketBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
-        // An old kernel cannot exceed `net.core.rmem_max` once a size is set. So it tunes those whose worst case fits.
+        // An old kernel cannot exceed `net.core.rmem_max` once a size is set. So leave the buffer
+        // to auto-tuning if its maximum size fits in the pool.
         if !budget.can_unlock && budget.receiving.get() + budget.receive_max <= budget.pool() / 3 {
             self.set_size(budget, budget.receive_max);
             self.target = self.size;
@@ -54,7 +60,8 @@ impl ReceiveBuffer {
         self.enlarge(budget, socket, USUAL.min(equal_share(budget)), false)
     }
 
-    /// A third of the pool is divided among all sockets, and a third among the busy ones.
+    /// Returns this socket's fair share in bytes. A third of the pool is divided among all sockets,
+    /// and another third among the busy sockets.
     fn share(&self, budget: &SocketBudget) -> usize {
         equal_share(budget)
             + usize::from(self.is_busy) * (budget.pool() / 3 / budget.busy.load(Relaxed).max(1))
@@ -108,7 +115,8 @@ impl ReceiveBuffer {
         self.enlarge(budget, socket, wanted.max(USUAL), round_trip >= LONG_LINK)
     }
 
-    /// Short links leave half of the pool to long ones, whose throughput depends on it.
+    /// Grows the buffer towards `wanted`. Low-latency links may use only half of the pool. The rest
+    /// is reserved for high-latency links, whose throughput depends on the buffer size.
     fn enlarge(
         &mut self,
         budget: &SocketBudget,
@@ -136,7 +144,8 @@ impl ReceiveBuffer {
         }
         let mut granted = kernel::receive_buffer(socket)?;
         kernel::limit_window(socket, granted)?;
-        // A low-water mark reaches only half of the kernel's maximum. Its own tuning does the rest.
+        // Raising the low-water mark reaches only half of the kernel's maximum, so let auto-tuning
+        // grow the buffer further.
         if size == budget.receive_max && granted < size && budget.can_unlock {
             kernel::unlock_both(socket)?;
             granted = size;
@@ -149,12 +158,12 @@ impl ReceiveBuffer {
     /// Shrinks the buffer towards its target, as far as the queue and the offered window allow.
     fn follow_window(&mut self, budget: &SocketBudget, socket: BorrowedFd<'_>) -> io::Result<()> {
         let (target, queued) = (self.target as usize, kernel::received_memory(socket)?);
-        // The kernel may have raised the limit since the last call.
+        // Set the window limit again, because the kernel may have raised it since the last call.
         kernel::limit_window(socket, target / 2)?;
         let window = kernel::path(socket)?
             .receive_window
             .unwrap_or(self.offered as usize);
-        // Packets take up to twice their payload.
+        // Packets use up to twice their payload size in buffer memory.
         let needed = queued + target.max(2 * window);
         if needed < self.size as usize && needed <= budget.settable_max {
             kernel::set_receive_buffer(socket, needed)?;
@@ -167,7 +176,7 @@ impl ReceiveBuffer {
         Ok(())
     }
 
-    /// Begins to shrink a buffer that is well above its share, unless most of the pool is free.
+    /// Starts shrinking a buffer that is well above its share, unless most of the pool is free.
     pub(super) fn rebalance(
         &mut self,
         budget: &SocketBudget,
@@ -187,7 +196,7 @@ impl ReceiveBuffer {
             self.follow_window(budget, socket)?;
         }
         let is_abandoned = now >= self.since + ABANDONED_TIME && charged > pool / 3;
-        // The pool has shrunk so far that the promised windows could overflow the memory.
+        // The pool has shrunk so far that the advertised windows could exceed the memory limit.
         let is_dangerous = charged.saturating_sub(pool) as u64 > budget.account.headroom() / 2;
         if self.size > self.target
             && (is_abandoned || is_dangerous)

@@ -1,8 +1,9 @@
-//! Admits writes to the send queue of one socket.
+//! Limits the length of one socket's kernel send queue by admitting writes.
 //!
-//! Socket options alone cannot bound that queue: the kernel fills its last packet with up to 64 KiB whatever they say. So
-//! the writer stops by itself, and the options only decide when it is woken. Bytes that cannot be transmitted yet get
-//! little room beyond a quarter of the pool, so peers that do not read leave the rest to those on long links.
+//! Socket options alone cannot bound that queue, because the kernel fills its last packet with up
+//! to 64 KiB regardless of the options. The writer therefore limits itself, and the options only
+//! determine when it is woken. Bytes that cannot be transmitted yet get little more than a quarter
+//! of the pool, so that peers that do not read leave the rest to peers on high-latency links.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -10,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::{SocketBudget, kernel};
 
-/// The event for which the socket's options make a poll wait.
+/// The event that the socket's options are currently set to wake a poll for.
 #[derive(Clone, Copy, Default)]
 enum Awaited {
     #[default]
@@ -21,15 +22,16 @@ enum Awaited {
 
 #[derive(Default)]
 pub(super) struct SendQueue {
-    /// Bytes beyond the minimum that the queue may hold, as of the last look at it.
+    /// The bytes beyond the minimum that the queue may hold, as of the last check of its length.
     charge: usize,
-    /// Its length when a write was last refused; 0 if the last was admitted.
+    /// The queue's length when the last write was rejected, or 0 if the last write was admitted.
     refused_at: usize,
     awaited: Awaited,
 }
 
 impl SendQueue {
-    /// The bytes that may be written, or `WouldBlock`. They include the `credit` that was admitted earlier.
+    /// Returns the number of bytes that may be written, including the previously admitted `credit`,
+    /// or `WouldBlock`.
     pub(super) fn admit(
         &mut self,
         budget: &SocketBudget,
@@ -39,7 +41,8 @@ impl SendQueue {
     ) -> io::Result<usize> {
         let wanted = wanted.max(budget.send_min());
         let queued = kernel::unacknowledged(socket)?;
-        // A queue above its limit shrinks gradually. Otherwise a slow peer would look like one that has stopped.
+        // Let an oversized queue shrink gradually by still admitting some bytes. Otherwise a slow
+        // peer would look like a stalled peer.
         let drained = self.refused_at.saturating_sub(queued);
         let limit = self.limit(budget, socket, queued + wanted)?;
         let room = limit
@@ -48,7 +51,8 @@ impl SendQueue {
             .max(credit)
             .min(wanted);
         self.set_charge(budget, queued + room);
-        // Restoring the options would wake the writer for nothing.
+        // The queue is unchanged, so keep the socket options. Restoring them would cause a spurious
+        // wakeup.
         if room == 0 && self.refused_at == queued && !kernel::is_writable(socket)? {
             return Err(io::ErrorKind::WouldBlock.into());
         }
@@ -59,7 +63,8 @@ impl SendQueue {
         }
         self.await_shorter_queue(socket, queued)?;
         if kernel::is_writable(socket)? {
-            // The queue has become shorter meanwhile, so no event will come.
+            // The queue has shrunk in the meantime, so no writable event will follow. Admit a small
+            // write now.
             self.restore_options(budget, socket)?;
             return Ok(budget.send_min() / 4);
         }
@@ -67,7 +72,8 @@ impl SendQueue {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
-    /// How long the queue may be, if `wanted` bytes would be enough.
+    /// Returns the maximum allowed length of the send queue, given that `wanted` bytes would be
+    /// enough.
     fn limit(
         &self,
         budget: &SocketBudget,
@@ -122,7 +128,7 @@ impl SendQueue {
             .replace(std::mem::replace(&mut self.charge, excess), excess);
     }
 
-    /// Ends the charge for bytes that have been acknowledged since the last write.
+    /// Releases the budget for bytes that the peer has acknowledged since the last write.
     pub(super) fn recount(
         &mut self,
         budget: &SocketBudget,

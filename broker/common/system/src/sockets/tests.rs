@@ -32,7 +32,7 @@ fn connections(limit_mib: u64, count: usize) -> (Arc<SocketBudget>, Vec<Connecti
 }
 
 impl Connection {
-    /// Writes until the socket blocks, and returns the bytes.
+    /// Writes until the socket blocks, and returns the number of bytes written.
     fn fill(&mut self) -> usize {
         let mut write = || {
             let write = |slices: &[IoSlice<'_>]| (&*self.near).write_vectored(slices);
@@ -41,7 +41,7 @@ impl Connection {
         std::iter::from_fn(|| write().ok()).sum()
     }
 
-    /// The peer sends a burst, and all that has arrived is read.
+    /// Makes the peer send a burst, and reads all data that has arrived.
     fn transfer(&mut self) {
         self.flood();
         let mut buffer = vec![0; CHUNK.len()];
@@ -87,7 +87,7 @@ fn small_packets_close_the_window_before_they_overflow_the_buffer() {
     let offered = |peer: &TcpStream| kernel::path(peer.as_fd()).unwrap().send_window;
     let (mut sent, deadline) = (0, Instant::now() + Duration::from_secs(60));
     while offered(peer) >= 256 {
-        // Each packet gets an acknowledgment of its own, as those of a slow producer do.
+        // Acknowledge each packet separately, as happens with a slow producer.
         sockopt::set_tcp_quickack(&near, true).unwrap();
         sent += peer.write(&[7; 256]).unwrap();
         while kernel::unacknowledged(peer.as_fd()).unwrap() > 0 && offered(peer) >= 256 {
@@ -129,7 +129,7 @@ fn a_buffer_shrinks_only_as_its_window_is_used_up() {
     let size = |it: &Connection| kernel::receive_buffer(it.near.as_fd()).unwrap();
     (0..20).for_each(|_| connection.transfer());
     let before = size(connection);
-    // Other sockets take the pool.
+    // Simulate other sockets that use up the pool.
     budget.count.fetch_add(1000, Relaxed);
     budget.busy.fetch_add(1000, Relaxed);
     budget.receiving.replace(0, budget.pool());
@@ -148,7 +148,7 @@ fn a_buffer_shrinks_only_as_its_window_is_used_up() {
 #[test]
 fn idle_connections_leave_their_buffers_to_a_busy_one() {
     let (budget, mut all) = connections(128, 100);
-    // Many other sockets make the equal share small.
+    // Simulate many other sockets, which makes each socket's equal share small.
     budget.count.fetch_add(1000, Relaxed);
     for connection in &mut all {
         (0..3).for_each(|_| connection.transfer());
