@@ -1,5 +1,6 @@
-//! The memory of a request. Its body is read only after authorization and after its length is reserved, and its
-//! response is charged until the client has read it.
+//! Memory admission control for HTTP requests. A request body is read only after authorization and
+//! after memory is reserved for it. A response stays charged to the memory pool until the client
+//! has read it.
 
 use crate::body::{PARSED_FACTOR, RequestBody};
 use crate::cluster::sync_metadata;
@@ -28,20 +29,24 @@ use vela_engine::cost::json_tree;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
 
-/// Bytes beyond `httpMaxRequestSize` that are read and discarded before a refusal is sent.
+/// Number of bytes beyond `httpMaxRequestSize` that are read and discarded before an error response
+/// is sent.
 const OVER_MAX: u64 = 4 << 20;
-/// Bytes of a body without a length that are read before `httpMaxRequestSize` is reserved for it.
+/// Number of bytes read from a body of unknown length before the full `httpMaxRequestSize` is
+/// reserved for it.
 const UNSIZED_BYTES: u64 = 8 << 10;
-/// A body and its copy while it is decoded. REST produce reserves its messages by itself.
+/// Memory reserved per body byte for REST produce: the body plus one copy during decoding. The
+/// handler reserves memory for the messages separately.
 const TEXT_FACTOR: u64 = 2;
-/// Copies of the text of an admin call on its way into the metadata store, besides two trees.
+/// Number of copies of an admin request's JSON text made on the way to the metadata store, in
+/// addition to two parsed JSON trees.
 const STORED_FACTOR: u64 = 8;
 
-/// An extension of a request: what is left of its body.
+/// Request extension that holds the unread part of the request body.
 #[derive(Clone, Default)]
 pub(super) struct Unread(Arc<Mutex<Body>>);
 
-/// Only the handler of a streamed route finds a body.
+/// Extracts the unread body. The body is empty except in handlers of streamed routes.
 impl<S: Sync> FromRequestParts<S> for Unread {
     type Rejection = Infallible;
 
@@ -51,12 +56,12 @@ impl<S: Sync> FromRequestParts<S> for Unread {
 }
 
 impl Unread {
-    /// The number of bytes, if the client has declared it.
+    /// Returns the body length in bytes, if the client declared it.
     pub(super) async fn length(&self) -> Option<u64> {
         self.0.lock().await.size_hint().exact()
     }
 
-    /// The bytes as they arrive.
+    /// Returns the body as a stream of chunks, as they arrive.
     pub(super) fn pieces(self, api: &ApiState) -> impl Stream<Item = io::Result<Bytes>> + use<> {
         let idle = Duration::from_millis(api.settings().http_server_idle_timeout);
         stream::try_unfold(self, move |body| async move {
@@ -66,7 +71,8 @@ impl Unread {
     }
 }
 
-/// The next bytes of a body of any size. After an error nothing is left of it.
+/// Reads the next chunk of a body, with an idle timeout and no size limit. After an error, the body
+/// is left empty.
 pub(super) async fn next_piece(body: &mut Body, idle: Duration) -> io::Result<Option<Bytes>> {
     let error = match timeout(idle, poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx))).await {
         Ok(None) => return Ok(None),
@@ -84,8 +90,9 @@ pub(super) async fn next_piece(body: &mut Body, idle: Duration) -> io::Result<Op
     Err(error)
 }
 
-/// Middleware around all routes. It takes the body out of the request, so that only [`admit`] can read it, and discards
-/// what that has left: a client that is still writing does not read a response.
+/// Middleware for all routes. Removes the body from the request so that only [`admit`] can read it,
+/// and afterwards discards any unread rest, because a client that is still sending does not read
+/// the response.
 pub(super) async fn withhold_body(api: ApiState, mut request: Request, next: Next) -> Response {
     if request.body().is_end_stream() {
         return next.run(request).await;
@@ -100,7 +107,8 @@ pub(super) async fn withhold_body(api: ApiState, mut request: Request, next: Nex
     response
 }
 
-/// Reads and drops about `most` bytes of a body. If that is not all of it, the connection ends after the response.
+/// Reads and discards up to about `most` bytes of a body. If the body is longer, the connection is
+/// closed after the response.
 pub(super) async fn discard(mut body: Body, most: u64, limit: Duration) {
     let discard = async {
         let mut read = 0;
@@ -121,14 +129,17 @@ async fn next_data(body: &mut Body) -> Result<Option<Bytes>, ApiError> {
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
-/// The owner of what a client holds. The clients of a proxy are told apart.
+/// Returns the owner that is charged for a client's resources. Clients behind a proxy are charged
+/// under their original roles.
 pub(super) fn role_of(principal: &Principal) -> Owner {
     Owner::role(principal.original.as_deref().unwrap_or(&principal.role))
 }
 
-/// Publish rates belong to tenants, so messages do. Without authentication the tenant stands for the role.
+/// Returns the owner that is charged for a request. Produce requests are charged to the tenant,
+/// because publish rate limits are per tenant. Other requests are charged to the role, or to the
+/// tenant if authentication is disabled.
 async fn owner_of(parts: &mut Parts, operation: Operation) -> Owner {
-    // The handler refuses a path that cannot be read.
+    // Ignore an unparsable path here, because the handler rejects it.
     let path = Path::<HashMap<String, String>>::from_request_parts(parts, &()).await;
     let tenant = path
         .ok()
@@ -141,7 +152,8 @@ async fn owner_of(parts: &mut Parts, operation: Operation) -> Owner {
     }
 }
 
-/// Runs around every handler, after authorization.
+/// Middleware that runs around every handler after authorization. Reserves memory for the request
+/// body and the response.
 pub(super) async fn admit(
     State((api, operation, is_streamed)): State<(ApiState, Operation, bool)>,
     request: Request,
@@ -153,7 +165,8 @@ pub(super) async fn admit(
     let (mut parts, _) = request.into_parts();
     let owner = owner_of(&mut parts, operation).await;
     parts.extensions.insert(owner);
-    // Reads and refused publishes change nothing, so only their refusals wait for current metadata.
+    // Reads and rejected publishes have no side effects, so they wait for up-to-date metadata only
+    // before being retried after a rejection.
     let repeats_refusal =
         !is_streamed && (parts.method == Method::GET || operation == Operation::Produce);
     if !repeats_refusal && operation != Operation::CallFunctionsWorker {
@@ -187,7 +200,8 @@ pub(super) async fn admit(
     Ok(response)
 }
 
-/// Whether a status can say that the metadata lacks or forbids something.
+/// Returns whether an error status may have been caused by stale metadata that lacks or forbids
+/// something.
 fn may_rest_on_metadata(status: StatusCode) -> bool {
     matches!(
         status,
@@ -195,7 +209,8 @@ fn may_rest_on_metadata(status: StatusCode) -> bool {
     )
 }
 
-/// Leaves the body to the handler. The client is authorized, so only time limits what is discarded for it to see a refusal.
+/// Runs a handler that reads the body itself. The client is authorized, so any unread rest is
+/// discarded without a size limit (only a timeout), which lets the client see an error response.
 async fn run_streamed(api: &ApiState, parts: Parts, next: Next) -> Response {
     let Unread(body) = parts.extensions.get().cloned().unwrap_or_default();
     let response = next.run(Request::from_parts(parts, Body::empty())).await;
@@ -205,7 +220,8 @@ async fn run_streamed(api: &ApiState, parts: Parts, next: Next) -> Response {
     response
 }
 
-/// Reads a whole body. It waits for `factor` times its length, but is charged less if it has few values.
+/// Reads a whole body. Waits until `factor` times the body length can be reserved, then shrinks the
+/// reservation if the JSON has few values.
 async fn read(
     api: &ApiState,
     owner: Owner,
@@ -244,7 +260,8 @@ async fn read(
     Ok((bytes, lease))
 }
 
-/// Reads until the body ends, or `bytes` has more than `most`. Returns whether it has ended.
+/// Reads into `bytes` until the body ends or `bytes` exceeds `most`. Returns whether the body has
+/// ended.
 async fn fill(
     bytes: &mut Vec<u8>,
     body: &mut Body,
@@ -268,14 +285,15 @@ async fn fill(
         Err(response::reason(StatusCode::REQUEST_TIMEOUT, &text).into())
     });
     if !matches!(outcome, Ok(false)) {
-        // Nothing is left that would be worth waiting for.
+        // The body has ended or failed, so there is nothing left to wait for.
         *body = Body::empty();
     }
     outcome
 }
 
-/// A response whose body is charged until it is written. If the pool has no room, a repeatable one is dropped, so
-/// that it waits without its memory, and is made again. A body that is written in parts charges itself.
+/// Builds a response whose body is charged to the memory pool until it is written. If the pool is
+/// full, a repeatable response is dropped, so that it holds no memory while waiting, and is then
+/// rebuilt. A streamed body does its own accounting.
 pub(super) async fn charged<F: Future<Output = Response>>(
     pool: &MemoryPool,
     owner: Owner,
@@ -303,7 +321,7 @@ pub(super) async fn charged<F: Future<Output = Response>>(
     ))
 }
 
-/// Bytes that hold a lease until they are written.
+/// Wraps `bytes` so that the memory reservation is held until the bytes are written and dropped.
 pub(super) fn leased(bytes: Bytes, lease: Arc<Lease>) -> Bytes {
     Bytes::from_owner(Leased {
         bytes,

@@ -1,4 +1,5 @@
-//! JSON answers that grow with use. They are written in parts, as fast as the client reads them.
+//! Streams JSON responses that can grow large. A response is written in chunks, as fast as the
+//! client reads.
 
 use crate::response::{self, ApiError, JSON};
 use crate::{ApiResult, ApiState};
@@ -14,21 +15,23 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use vela_limiter::Kind;
 
-/// Bytes from which a part is sent. An answer of one part has a `Content-Length`.
+/// Size at which a response chunk is sent. A response that fits in one chunk gets a
+/// `Content-Length`.
 const PART_BYTES: usize = 32 << 10;
-/// The room of a part, which ends with a whole value.
+/// Buffer capacity of a chunk. Larger than `PART_BYTES`, because a chunk always ends with a
+/// complete value.
 const PART_CAPACITY: usize = PART_BYTES + PART_BYTES / 8;
-/// One part is being filled, one waits, and one is being sent.
+/// Number of chunks in memory per response: one being filled, one queued and one being sent.
 const PARTS: usize = 3;
 
-/// A JSON value whose items and members are made while it is written.
+/// A lazy JSON value, whose array items and object members are generated during serialization.
 pub(super) enum Json<'a> {
     Value(Value),
     Array(Box<dyn Iterator<Item = Json<'a>> + Send + 'a>),
     Object(Box<dyn Iterator<Item = (String, Json<'a>)> + Send + 'a>),
 }
 
-/// An object with a fixed set of members, some of which may be large.
+/// A JSON object with a fixed set of members, whose values may be large and lazily generated.
 pub(super) struct Members<'a>(BTreeMap<String, Json<'a>>);
 
 impl<'a> Json<'a> {
@@ -36,7 +39,7 @@ impl<'a> Json<'a> {
         Self::Array(Box::new(items.map(Into::into)))
     }
 
-    /// An object with one member.
+    /// Returns a JSON object with a single member.
     pub(super) fn member(name: &'a str, value: impl Into<Self>) -> Self {
         Self::object(std::iter::once((name, value.into())))
     }
@@ -63,7 +66,7 @@ impl<'a> From<Members<'a>> for Json<'a> {
 }
 
 impl<'a> Members<'a> {
-    /// The members of an object; none for any other value.
+    /// Takes the members of a JSON object. Any other JSON value gives no members.
     pub(super) fn of(object: impl Into<Value>) -> Self {
         let members = match object.into() {
             Value::Object(members) => members,
@@ -88,7 +91,7 @@ impl<'a> Members<'a> {
     }
 }
 
-/// Writes one JSON value.
+/// Serializes one JSON value into the chunks of a streamed response.
 pub(super) struct Writer {
     part: Vec<u8>,
     parts: mpsc::Sender<Vec<u8>>,
@@ -118,13 +121,13 @@ impl Writer {
         self.begin(*b"{}");
     }
 
-    /// Ends the innermost array or object.
+    /// Closes the innermost open array or object.
     pub(super) fn close(&mut self) {
         self.part.extend(self.open.pop());
         self.needs_comma = true;
     }
 
-    /// Begins a member of the open object. Its value must follow.
+    /// Writes a member name in the open object. The member's value must be written next.
     pub(super) fn name(&mut self, name: &str) {
         self.put(&name);
         self.part.push(b':');
@@ -137,7 +140,7 @@ impl Writer {
         }
     }
 
-    /// Writes a value, and waits whenever the client has not read the earlier parts.
+    /// Writes a JSON value, waiting whenever the client has not yet read earlier chunks.
     pub(super) fn write<'a, 'v: 'a>(&'a mut self, value: impl Into<Json<'v>>) -> BoxFuture<'a, ()> {
         Box::pin(self.write_json(value.into()))
     }
@@ -171,7 +174,7 @@ impl Writer {
                 .await
                 .is_err()
             {
-                // The client has gone, and this task is being aborted.
+                // The client has disconnected, and this task is about to be aborted.
                 std::future::pending::<()>().await;
             }
             self.part.reserve(PART_CAPACITY);
@@ -179,8 +182,9 @@ impl Writer {
     }
 }
 
-/// 200 with what `write` writes. Its error is the response unless a part has been sent. Then the connection is closed
-/// without the last chunk, so that no client takes the answer for complete.
+/// Returns a 200 response with the JSON that `write` produces. If `write` fails before the first
+/// chunk is sent, its error becomes the response. After that, a failure closes the connection
+/// without the final chunk, so that no client mistakes the response for complete.
 pub(super) async fn stream<F>(api: &ApiState, write: impl FnOnce(Writer) -> F) -> ApiResult
 where
     F: Future<Output = Result<Writer, ApiError>> + Send + 'static,
@@ -192,7 +196,8 @@ where
         open: Vec::new(),
         needs_comma: false,
     });
-    // A task, so that a client that does not read stops it only between parts, where it holds no place at a core.
+    // Write in a separate task, so that a slow client blocks the writer only between chunks, when
+    // it holds no request slot on a core.
     let mut task = JoinSet::new();
     task.spawn(async { Ok(writing.await?.part) });
     let body = match written.recv().await {
@@ -225,7 +230,8 @@ async fn last_part(mut task: JoinSet<Result<Vec<u8>, ApiError>>) -> Result<Vec<u
     }
 }
 
-/// 200 with the JSON of `data`, which is kept until the client has read the answer.
+/// Returns a 200 response with `data` as JSON. `data` stays in memory until the client has read the
+/// response.
 pub(super) async fn of<T: Send + 'static>(
     api: &ApiState,
     data: T,

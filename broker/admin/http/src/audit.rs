@@ -1,4 +1,4 @@
-//! Log lines for admin calls that change something, with role and address.
+//! Audit log of modifying admin calls, with the caller's role and address.
 
 use crate::ApiState;
 use axum::extract::{ConnectInfo, FromRequestParts, Request};
@@ -9,13 +9,14 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use vela_control::audit::Actor;
 
-/// Characters of a path and its query in the log. The rest is left out.
+/// Maximum number of characters of a path and query in a log line. The rest is truncated.
 const PATH_MAX: usize = 8192;
 
-/// Runs around every handler that changes something, on the broker that the client has called.
+/// Middleware that logs every modifying admin call, on the broker that the client called.
 ///
-/// The line precedes the change: no crash or disconnect loses it, and its time is one to restore to. Bodies are not
-/// logged, because some hold credentials.
+/// The line is logged before the change, so a crash or disconnect cannot lose it, and its timestamp
+/// can be used for a point-in-time restore. Bodies are not logged, because some contain
+/// credentials.
 pub(super) async fn log_call(actor: Actor, request: Request, next: Next) -> Response {
     let path = request.uri().path_and_query().map_or("", |it| it.as_str());
     let (method, path) = (request.method().clone(), format!("{path:.PATH_MAX$}"));

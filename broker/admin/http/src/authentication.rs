@@ -1,5 +1,5 @@
-//! Authentication of HTTP requests, by the same providers as binary connections. A request that passes carries its
-//! [`Principal`] as an extension.
+//! Authenticates HTTP requests with the same providers as binary protocol connections. An
+//! authenticated request carries its [`Principal`] as a request extension.
 
 use crate::ApiState;
 use crate::admission::{discard, role_of};
@@ -21,16 +21,17 @@ use vela_engine::authentication::{AuthError, Credentials};
 use vela_engine::principal::{PeerCertificate, Principal};
 use vela_security::authentication::Authenticator;
 
-/// How much of an unauthenticated request's body is discarded, and for how long. Closing a socket with unread bytes
-/// resets it, and the client would miss the response.
+/// Size and time limits for draining the body of an unauthenticated request. Closing a socket with
+/// unread bytes resets the connection, and the client would miss the response.
 const DRAIN_BYTES: u64 = 32 << 10;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
-/// An extension of a request whose credentials expire: when, in milliseconds since the Unix epoch.
+/// Request extension with the expiry time of the request's credentials, in milliseconds since the
+/// Unix epoch.
 #[derive(Clone, Copy)]
 pub(super) struct Expiry(pub(super) u64);
 
-/// Middleware around all routes. It runs before the body is read.
+/// Authentication middleware for all routes. Runs before the request body is read.
 pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) -> Response {
     let Some(authenticator) = api.broker.authenticator() else {
         return next.run(request).await;
@@ -38,7 +39,8 @@ pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) ->
     let settings = api.settings();
     let (mut parts, body) = request.into_parts();
     if is_public(parts.uri.path(), &settings) {
-        // Public routes take no body, and unauthenticated clients must not hold the memory that all bodies share.
+        // Discard the body: public routes take none, and unauthenticated clients must not use the
+        // memory pool shared by all request bodies.
         discard(body, DRAIN_BYTES, DRAIN_TIME).await;
         return next.run(Request::from_parts(parts, Body::empty())).await;
     }
@@ -63,7 +65,8 @@ pub(super) async fn authenticate(api: ApiState, request: Request, next: Next) ->
     next.run(Request::from_parts(parts, body)).await
 }
 
-/// Probes, scrapes, and the static files of the web page.
+/// Returns whether a path needs no authentication: health probes, metrics scrapes and the web UI's
+/// static files.
 fn is_public(path: &str, settings: &Settings) -> bool {
     match path {
         "/" | "/ui" | "/status.html" => true,
@@ -99,7 +102,7 @@ async fn principal(
                 "Credentials cannot be verified at the moment; try again",
             ),
         })?;
-    // Any client may repeat its own role in this header.
+    // Ignore the header if it only repeats the client's own role, which any client may do.
     let original =
         header(request, "x-original-principal").filter(|original| **original != *identity.role);
     let proxies = authenticator.proxy_roles();
@@ -110,7 +113,8 @@ async fn principal(
     })
 }
 
-/// The parameter `token` of a WebSocket request without an Authorization header, which a browser cannot set there.
+/// Returns the `token` query parameter of a WebSocket request that has no Authorization header.
+/// Browsers cannot set that header on WebSocket requests.
 fn query_token(request: &Parts) -> Option<Vec<u8>> {
     if !request.uri.path().starts_with("/ws/") || header(request, "authorization").is_some() {
         return None;
@@ -120,14 +124,15 @@ fn query_token(request: &Parts) -> Option<Vec<u8>> {
     Some(token.strip_prefix("Bearer ").unwrap_or(token).into())
 }
 
-/// The credentials of a request: its Authorization header or token, and the certificate of its connection.
+/// Returns a request's credentials: the Authorization header or query token, and the connection's
+/// client certificate.
 fn credentials(request: &Parts) -> Vec<Credentials> {
     let certificate = request.extensions.get::<PeerCertificate>();
     let authorization = header(request, "authorization").and_then(|value| {
         let (scheme, data) = value.split_once(' ')?;
         match scheme.to_ascii_lowercase().as_str() {
             "bearer" => Some(("token", data.into())),
-            // Invalid base64 fails like a wrong password.
+            // Invalid base64 is rejected in the same way as a wrong password.
             "basic" => Some((
                 "basic",
                 BASE64_STANDARD.decode(data.trim()).unwrap_or_default(),

@@ -1,4 +1,5 @@
-//! Authorization of HTTP requests. Permissions are read from the metadata store for each request, so none is stale.
+//! Authorizes HTTP requests. Permissions are read from the metadata store for each request, so
+//! there is no cache to go stale.
 
 use crate::cluster::sync_metadata;
 use crate::params::Params;
@@ -15,10 +16,12 @@ use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_metadata::Table;
 
-/// The functions worker stores the settings of functions and connectors in its messages, with their passwords.
+/// The namespace in which the functions worker stores function and connector configurations as
+/// messages, including their passwords.
 const FUNCTIONS_NAMESPACE: &str = "public/functions";
 
-/// Runs before every handler: authorizes the route's operation on the resource that the path names.
+/// Middleware that runs before every handler and authorizes the route's operation on the resource
+/// named in the path.
 pub(super) async fn guard(
     State((api, operation, only_looks)): State<(ApiState, Operation, bool)>,
     request: Request,
@@ -28,14 +31,15 @@ pub(super) async fn guard(
         return Ok(next.run(request).await);
     };
     let (mut parts, body) = request.into_parts();
-    // The handlers' own extractor, so that both read the same names.
+    // Use the same path extractor as the handlers, so that authorization and the handler see the
+    // same names.
     let Path(path) = Path::<HashMap<String, String>>::from_request_parts(&mut parts, &api)
         .await
         .map_err(|_| response::bare(StatusCode::BAD_REQUEST))?;
     let tenant = path.get("tenant").map_or("", String::as_str);
     let namespace = path.get("namespace").map(|name| format!("{tenant}/{name}"));
     let namespace = namespace.unwrap_or_default();
-    // Paths of schemas have no domain. An invalid topic name has no permissions of its own.
+    // Schema paths have no topic domain. An invalid topic name has no topic-level permissions.
     let domain = target::domain(&parts, &path).unwrap_or("persistent");
     let topic = path
         .get("topic")
@@ -43,7 +47,8 @@ pub(super) async fn guard(
     let shows_secrets = operation == Operation::ReadMessages
         && topic.as_ref().map_or(&*namespace, TopicName::namespace) == FUNCTIONS_NAMESPACE;
     if only_looks && !shows_secrets && authorizer.may_look(parts.extensions.get()) {
-        // This turns a question for the number of partitions into their creation.
+        // `checkAllowAutoCreation` lets a partition count query create the topic, so such a request
+        // is not read-only.
         let params = Params::from_request_parts(&mut parts, &api).await;
         if params.is_ok_and(|it| !it.flag("checkAllowAutoCreation")) {
             return Ok(next.run(Request::from_parts(parts, body)).await);
@@ -55,7 +60,8 @@ pub(super) async fn guard(
         topic: topic.as_ref(),
         subscription: path.get("subscription").map(String::as_str),
     };
-    // Every client with transactions looks their coordinators up, which needs only a login.
+    // Every client that uses transactions looks up the coordinators, so that lookup requires only
+    // authentication.
     let is_open = |topic| operation == Operation::Lookup && is_coordinator(&api, topic);
     let operation = match topic.as_ref().is_some_and(is_open) {
         true => Operation::ReadVersion,
@@ -72,7 +78,7 @@ pub(super) async fn guard(
     Ok(next.run(Request::from_parts(parts, body)).await)
 }
 
-/// Refuses with 401 or 403 what the principal may not do.
+/// Fails with 401 or 403 if the principal may not perform `operation` on `resource`.
 pub(super) async fn authorize(
     api: &ApiState,
     principal: Option<&Principal>,
@@ -85,7 +91,8 @@ pub(super) async fn authorize(
     decide(api, &authorizer, principal, operation, resource).await
 }
 
-/// A cluster may have a permission that this broker has not seen yet.
+/// Checks the stored permissions. After a denial, syncs the metadata and checks again, because this
+/// broker may not have seen a recent grant yet.
 async fn decide(
     api: &ApiState,
     authorizer: &Authorizer,
@@ -108,8 +115,9 @@ async fn check_stored(
     operation: Operation,
     resource: Resource<'_>,
 ) -> Result<(), ApiError> {
-    // From the widest scope to the narrowest, until one allows it. The namespace must come before the topic:
-    // its rules for subscriptions restrict what the topic grants.
+    // Check from the widest scope to the narrowest, until one allows the operation. The namespace
+    // must be loaded before the topic, because its subscription permissions restrict what the topic
+    // grants.
     let key = |table: Table, name: &str| (!name.is_empty()).then(|| table.key(name));
     let keys = [
         key(Table::Tenant, resource.tenant),

@@ -1,4 +1,5 @@
-//! Backlogs: the size and analysis of a topic's, and clearing or unsubscribing in a whole namespace or bundle.
+//! Backlog endpoints: backlog size and analysis for a topic, and clearing backlogs or unsubscribing
+//! in a whole namespace or bundle.
 
 use crate::body::RequestBody;
 use crate::response::{self, ApiError, no_content};
@@ -47,7 +48,8 @@ pub(super) fn namespace_routes() -> Routes {
     router
 }
 
-/// The message id in a body; without one, the beginning of the topic.
+/// Returns the position of the message id in a request body, or the earliest position if the body
+/// has none.
 fn position(body: &RequestBody) -> Result<Position, ApiError> {
     let target = cursor_target(body.json()?)?;
     Ok(target.map_or(Position::EARLIEST, |(at, _)| at.position))
@@ -70,7 +72,8 @@ async fn analyze(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiRe
         Answer::Backlog(found) => found,
         other => return Err(target.error(other)),
     };
-    // Markers count as accepted, and so does all that a broker without selectors has scanned.
+    // Marker entries count as accepted by the filter. If message selectors are disabled, so do all
+    // scanned entries.
     let (entries, messages) = (found.filtered_entries, found.filtered_messages);
     let mut all = json!({
         "entries": found.entries, "messages": found.messages, "markerMessages": found.markers,
@@ -106,7 +109,8 @@ async fn unsubscribe(api: ApiState, Path(parts): Path<PathParams>) -> ApiResult 
     change_all(&api, &parts, request).await
 }
 
-/// Changes every topic of the namespace or bundle that a path names. A failure on one topic does not stop the others.
+/// Sends a request to every topic of the namespace or bundle named in the path. A failure on one
+/// topic does not stop the others.
 async fn change_all(
     api: &ApiState,
     parts: &PathParams,
@@ -128,11 +132,13 @@ async fn change_all(
     } = request()
         && !parts.contains_key("bundle")
     {
-        // A subscription leaves all segments together. Those of one bundle refuse.
+        // A scalable topic's subscription must be deleted from all segments together. A request for
+        // a single bundle is rejected by the segments.
         outcome = no_content(unsubscribe_namespace(api, &namespace, &name).await);
     }
     while let Some(mut names) = topics.next_parsed().await? {
-        // That backlog is changes of policies, which a consumer must not drop.
+        // Skip `__change_events`: its backlog consists of policy changes, which a client must not
+        // be able to drop.
         names.retain(|name| !is_events_topic(name));
         for (name, answer) in api.cores.ask_topics(&names, &request).await? {
             match answer {
@@ -140,7 +146,7 @@ async fn change_all(
                 Answer::Done | Answer::NoTopic | Answer::NoSubscription | Answer::NotAllowed(_) => {
                 }
                 Answer::Clients { .. } => outcome = Err(response::failed(CONNECTED)),
-                // The deletion from a scalable topic was refused above.
+                // The deletion from a scalable topic was already rejected above.
                 Answer::Conflict(_) if outcome.is_err() => {}
                 other => outcome = Err(target::error(name, part("subscription"), other)),
             }

@@ -1,4 +1,4 @@
-//! Reads JSON request bodies, as leniently as Pulsar does.
+//! Parses JSON request bodies, as leniently as Pulsar does.
 
 use crate::ApiState;
 use crate::given::{Given, Object};
@@ -15,14 +15,16 @@ use std::convert::Infallible;
 use std::sync::OnceLock;
 use vela_metadata::policy::{self, Policy, PolicyError, PolicyLevel};
 
-/// An admin call reserves at most this multiple of its body for what it reads from it. A [`document`]
-/// that would take more than that and [`DOCUMENT_BYTES`], gets 413.
+/// Maximum memory that an admin call reserves for parsed data, as a multiple of the body size. A
+/// [`document`] that needs more than that plus [`DOCUMENT_BYTES`] is rejected with 413.
 pub(super) const PARSED_FACTOR: u64 = 24;
 const DOCUMENT_BYTES: u64 = 64 << 10;
-/// [`documents`] may take this fraction of `memoryLimit` more. Beyond it they get 413: each load makes the tree again.
+/// [`documents`] may additionally use `memoryLimit` divided by this number. Larger documents are
+/// rejected with 413, because every later load would rebuild the same JSON tree.
 const EXCESS_DIVISOR: u64 = 32;
 
-/// The body of a request. The handler parses it, because the order of its checks decides which error a client gets.
+/// An unparsed request body. The handler parses the body itself, because the order of the handler's
+/// checks determines which error a client gets.
 #[derive(Clone)]
 pub(super) struct RequestBody {
     content_type: Option<HeaderValue>,
@@ -52,17 +54,17 @@ impl RequestBody {
         Some(self.content_type.as_ref()?.to_str().unwrap_or_default())
     }
 
-    /// The body as it was sent, if it is UTF-8 of `most` bytes at most.
+    /// Returns the raw body as text, if it is valid UTF-8 and at most `most` bytes long.
     pub(super) fn short_text(&self, most: usize) -> Option<&str> {
         str::from_utf8(&self.bytes)
             .ok()
             .filter(|text| text.len() <= most)
     }
 
-    /// The body as JSON; `null` if it is empty.
+    /// Parses the body as JSON. An empty body is `null`.
     ///
     /// # Errors
-    /// 415 if it has another content type, 400 if it is not JSON.
+    /// 415 if the content type is not JSON, 400 if the body is not valid JSON.
     pub(super) fn json(&self) -> Result<Given<'_>, ApiError> {
         let (declared, bytes) = (self.content_type(), &self.bytes);
         let is_json = declared.is_some_and(|kind| {
@@ -79,7 +81,8 @@ impl RequestBody {
         self.parse()
     }
 
-    /// The body as JSON, whatever its content type. It may come from an editor: with a byte order mark, or in UTF-16.
+    /// Parses the body as JSON regardless of its content type. Accepts a byte order mark and
+    /// UTF-16, which text editors may produce.
     pub(super) fn parse(&self) -> Result<Given<'_>, ApiError> {
         let text = self
             .text
@@ -88,19 +91,20 @@ impl RequestBody {
     }
 }
 
-/// 400 if the text is not JSON.
+/// Parses `text` as JSON. Fails with 400 if it is invalid.
 pub(super) fn parse(text: &str) -> Result<Given<'_>, ApiError> {
     Given::parse(text).map_err(|error| malformed(&error.to_string()).into())
 }
 
-/// An object. Otherwise 400.
+/// Returns `value` as a JSON object. Fails with 400 for any other type.
 pub(super) fn object<'a>(value: Given<'a>, what: &str) -> Result<Object<'a>, ApiError> {
     value
         .object()
         .ok_or_else(|| malformed(&format!("{what} must be a JSON object")).into())
 }
 
-/// The only way from a body to a tree. 413 unless it `fits`.
+/// Builds a JSON tree from part of a request body; no other function does so. Fails with 413 unless
+/// `fits` is true.
 fn tree(value: Given<'_>, fits: bool, what: &str) -> Result<Value, ApiError> {
     fits.then(|| value.tree()).flatten().ok_or_else(|| {
         let text = format!("{what} has so many small objects that it would take over {PARSED_FACTOR} times its size in memory");
@@ -108,18 +112,22 @@ fn tree(value: Given<'_>, fits: bool, what: &str) -> Result<Value, ApiError> {
     })
 }
 
-/// A value that is stored as it was sent, and whose type in Pulsar has no collection of objects or lists.
+/// Builds the JSON tree of a value that is stored unchanged, and whose Pulsar type contains no
+/// collections of objects or lists.
 ///
 /// # Errors
-/// 413 if it would take more than [`PARSED_FACTOR`] times its text, which no value of such a type does.
+/// 413 if the tree would need more than [`PARSED_FACTOR`] times the text's size, which no valid
+/// value of such a type does.
 pub(super) fn document(value: Given<'_>, what: &str) -> Result<Value, ApiError> {
     tree(value, value.excess(PARSED_FACTOR) <= DOCUMENT_BYTES, what)
 }
 
-/// The members of an object that have one of these names, and the memory that they take beyond that of the request.
+/// Returns the members of a JSON object that are listed in `names`, with a reservation for the
+/// memory that they need beyond the request's own.
 ///
 /// # Errors
-/// 400 if it is no object, 413 above [`EXCESS_DIVISOR`], and 503 if the broker does not have the memory now.
+/// 400 if `value` is not an object, 413 above the limit set by [`EXCESS_DIVISOR`], and 503 if the
+/// broker is currently short of memory.
 pub(super) fn documents(
     api: &ApiState,
     value: Given<'_>,
@@ -140,8 +148,8 @@ pub(super) fn documents(
     Ok((known, lease))
 }
 
-/// What to store for a policy of the namespace or topic `owner`; `None` removes it. Members that
-/// the policy does not have take no memory.
+/// Parses a policy value for the namespace or topic `owner`. Returns the value to store, or `None`
+/// to remove the policy. Unknown members are skipped without using memory.
 pub(super) fn policy(
     value: Given<'_>,
     policy: &Policy,
@@ -171,26 +179,27 @@ impl From<PolicyError> for ApiError {
     }
 }
 
-/// An integer in any [spelling](policy::integer) that Pulsar takes. Otherwise 400.
+/// Parses an integer in any [spelling](policy::integer) that Pulsar accepts. Fails with 400
+/// otherwise.
 pub(super) fn integer(value: Given<'_>, what: &str) -> Result<i64, ApiError> {
     let number = value.scalar().as_ref().and_then(policy::integer);
     number.ok_or_else(|| malformed(&format!("{what} must be a whole number, not {value}")).into())
 }
 
-/// An integer field of an object, or `default` if it is absent.
+/// Returns an integer field of an object, or `default` if the field is absent.
 pub(super) fn number(fields: &Object<'_>, name: &str, default: i64) -> Result<i64, ApiError> {
     fields
         .get(name)
         .map_or(Ok(default), |value| integer(value, name))
 }
 
-/// A boolean; as in Pulsar, any number but 0 is true. Otherwise 400.
+/// Parses a boolean. As in Pulsar, any nonzero number is true. Fails with 400 for other values.
 pub(super) fn boolean(value: Given<'_>, what: &str) -> Result<bool, ApiError> {
     let truth = value.scalar().as_ref().and_then(policy::boolean);
     truth.ok_or_else(|| malformed(&format!("{what} must be true or false, not {value}")).into())
 }
 
-/// A list of strings; `null` is the empty list. Otherwise 400.
+/// Parses a list of strings, with `null` as the empty list. Fails with 400 for other values.
 pub(super) fn strings(value: Given<'_>, what: &str) -> Result<Vec<String>, ApiError> {
     if value.is_null() {
         return Ok(Vec::new());
@@ -201,14 +210,14 @@ pub(super) fn strings(value: Given<'_>, what: &str) -> Result<Vec<String>, ApiEr
     texts.ok_or_else(|| malformed(&format!("{what} must be a list of texts, not {value}")).into())
 }
 
-/// [`strings`] without repetitions, in the given order.
+/// Like [`strings`], but removes duplicates and keeps the order.
 pub(super) fn string_set(value: Given<'_>, what: &str) -> Result<Vec<String>, ApiError> {
     let (mut texts, mut seen) = (strings(value, what)?, BTreeSet::new());
     texts.retain(|text| seen.insert(text.clone()));
     Ok(texts)
 }
 
-/// An object of strings; `null` is the empty map. Otherwise 400.
+/// Parses an object of strings, with `null` as the empty map. Fails with 400 for other values.
 pub(super) fn string_map(value: Given<'_>) -> Result<BTreeMap<String, String>, ApiError> {
     if value.is_null() {
         return Ok(BTreeMap::new());
@@ -217,7 +226,8 @@ pub(super) fn string_map(value: Given<'_>) -> Result<BTreeMap<String, String>, A
         .ok_or_else(|| malformed("properties must be a JSON object of texts").into())
 }
 
-/// The members of an object of strings, numbers and booleans. Those that are `null` are left out.
+/// Converts an object of strings, numbers and booleans to a string map. Members that are `null` are
+/// omitted.
 pub(super) fn texts_by_name(value: Given<'_>) -> Option<BTreeMap<String, String>> {
     let mut map = BTreeMap::new();
     for (name, value) in value.members()? {

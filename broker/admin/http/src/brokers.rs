@@ -1,4 +1,4 @@
-//! `/admin/v2/brokers`: the list of brokers, and their leader.
+//! `/admin/v2/brokers`: the list of brokers and the leader broker.
 
 use crate::cluster::placement::owned_namespaces;
 use crate::response::{self, ApiError};
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use vela_config::Value;
 use vela_engine::admin::Request;
 
-/// The call that has a peer check its backlog quotas.
+/// Name of the inter-broker call that makes a peer check its backlog quotas.
 pub(super) const CHECK_QUOTAS: &str = "check-quotas";
 
 pub(super) fn routes() -> Routes {
@@ -24,7 +24,7 @@ pub(super) fn routes() -> Routes {
             "/{cluster}/{broker}/ownedNamespaces",
             get(ManageBroker, owned_namespaces),
         )
-        // These two must not be taken for names of clusters.
+        // Explicit routes, so that these two paths are not matched as cluster names.
         .route(
             "/internal-configuration",
             get(ManageBroker, internal_configuration),
@@ -50,7 +50,7 @@ async fn list(api: ApiState, headers: HeaderMap) -> ApiResult {
     }))
 }
 
-/// Responds when every core has begun the check.
+/// Triggers a backlog quota check, and responds once every core has started the check.
 async fn check_quotas(api: ApiState) -> ApiResult {
     check_own_quotas(&api).await?;
     if let Some(peers) = &api.peers {
@@ -78,7 +78,8 @@ async fn leader(api: ApiState, headers: HeaderMap) -> ApiResult {
     })))
 }
 
-/// Where metadata and messages are stored: in etcd and the bucket of a cluster, else both in the data directory.
+/// Reports where metadata and messages are stored: the metadata store and the bucket in a cluster,
+/// or the data directory on a single broker.
 async fn internal_configuration(api: ApiState) -> ApiResult {
     let settings = api.settings();
     let (store, directory) = match settings.storage_url.clone().filter(|_| api.peers.is_some()) {

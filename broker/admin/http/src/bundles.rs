@@ -1,4 +1,4 @@
-//! Splitting a bundle.
+//! The endpoint that splits a namespace bundle.
 
 use crate::body::{self, RequestBody};
 use crate::params::Params;

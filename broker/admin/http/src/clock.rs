@@ -1,22 +1,25 @@
-//! The time of day, and its text.
+//! Reading and formatting wall-clock time.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// The end of the year 9999, milliseconds since the Unix epoch.
+/// The end of the year 9999, in milliseconds since the Unix epoch.
 const LAST_MS: u64 = 253_402_300_799_999;
 
-/// Milliseconds since the Unix epoch.
+/// Returns the current time in milliseconds since the Unix epoch.
 pub(super) fn wall_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A time in the format of Pulsar's headers: without trailing zeros in the fraction.
+/// Formats a timestamp as in Pulsar's HTTP headers: RFC 3339 without trailing zeros in the
+/// fraction.
 pub(super) fn time(milliseconds: u64) -> String {
-    // The time comes from a client, and the formatter supports only four-digit years.
+    // Clamp the time, because it comes from a client and the formatter supports only four-digit
+    // years.
     let at = SystemTime::UNIX_EPOCH + Duration::from_millis(milliseconds.min(LAST_MS));
     let text = humantime::format_rfc3339_millis(at).to_string();
-    // The fraction is always present, so the zeros of the seconds stay.
+    // The text always has a fraction, so trimming zeros stops at the dot and leaves the seconds
+    // intact.
     let text = text.trim_end_matches(['Z', '0']).trim_end_matches('.');
     format!("{text}Z")
 }
@@ -33,7 +36,7 @@ mod tests {
         assert_eq!(time(0), "1970-01-01T00:00:00Z");
     }
 
-    /// A publish time or an event time is whatever its producer says.
+    /// Producers can set any publish time or event time, so formatting must handle extreme values.
     #[test]
     fn times_beyond_the_calendar_are_its_end() {
         for far in [253_402_300_800_000, u64::MAX / 2, u64::MAX] {

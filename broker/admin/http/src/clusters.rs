@@ -1,4 +1,5 @@
-//! `/admin/v2/clusters`. The broker is a cluster of its own; the records of the others say how to replicate to them.
+//! `/admin/v2/clusters`: metadata of the local cluster, and of remote clusters, whose records
+//! configure replication to them.
 
 use crate::body::{self, RequestBody};
 use crate::given::Given;
@@ -39,14 +40,14 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// The fields that always have a value. Their default is false.
+/// Boolean cluster fields that are always present in a response. They default to false.
 const FLAGS: [&str; 3] = [
     "brokerClientTlsEnabled",
     "tlsAllowInsecureConnection",
     "brokerClientTlsEnabledWithKeyStore",
 ];
 
-/// All fields, in Pulsar's order.
+/// All fields of a cluster record, in Pulsar's order.
 const FIELDS: [&str; 22] = [
     "serviceUrl",
     "serviceUrlTls",
@@ -72,7 +73,7 @@ const FIELDS: [&str; 22] = [
     "listenerName",
 ];
 
-/// The fields that are never shown, and what stands for them.
+/// Cluster fields that hold secrets. Responses show `MASK` instead of their values.
 const SECRETS: [&str; 3] = [
     "authenticationParameters",
     "brokerClientTlsTrustStorePassword",
@@ -80,7 +81,8 @@ const SECRETS: [&str; 3] = [
 ];
 const MASK: &str = "********";
 
-/// Puts the stored secrets in place of their masks, so that a record can be read, changed and written back.
+/// Replaces masked values with the stored secrets, so that a client can read, modify and write back
+/// a cluster record.
 fn unmask(given: &mut Map<String, Value>, mut stored: Map<String, Value>) -> Result<(), ApiError> {
     for field in SECRETS {
         if let Some(value) = given.get_mut(field).filter(|value| **value == MASK) {
@@ -105,7 +107,7 @@ async fn cluster(api: ApiState, Path(name): Path<String>, headers: HeaderMap) ->
     let stored = load(&api, &name).await?;
     let mut all = Map::from_iter(FLAGS.map(|flag| (flag.to_owned(), false.into())));
     if name.as_str() == api.cluster.as_ref() {
-        // Ports may change with each start.
+        // Use the current URLs of the local cluster, because ports may change with each restart.
         let urls = api.urls(&headers);
         for (field, url) in [
             ("serviceUrl", urls.http),
@@ -136,7 +138,7 @@ async fn cluster(api: ApiState, Path(name): Path<String>, headers: HeaderMap) ->
     Ok(response::value(&Value::Object(ordered)))
 }
 
-/// Validates a cluster, and returns the fields to store.
+/// Validates the cluster data in a request body, and returns the fields to store.
 pub(super) fn checked(
     api: &ApiState,
     body: Given<'_>,
@@ -169,7 +171,7 @@ pub(super) fn checked(
     ];
     for (field, scheme, text) in schemes {
         let url = given.get(field).and_then(Value::as_str).unwrap_or_default();
-        // Further hosts follow after commas, with or without the scheme.
+        // A URL may list further hosts after commas, with or without the scheme.
         let fits = url
             .split(',')
             .enumerate()

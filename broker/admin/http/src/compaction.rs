@@ -19,7 +19,8 @@ async fn start(api: ApiState, target: TopicTarget) -> ApiResult {
     change(&api, &target, || TopicRequest::Compact).await
 }
 
-/// A partitioned topic has the status of the partition that is furthest from success.
+/// Returns a topic's compaction status. For a partitioned topic, returns the status of the
+/// partition furthest from success.
 async fn status(api: ApiState, target: TopicTarget) -> ApiResult {
     let mut all = Vec::new();
     let (names, request) = (target.topics(), || TopicRequest::CompactionStatus);
@@ -39,7 +40,7 @@ async fn status(api: ApiState, target: TopicTarget) -> ApiResult {
     ))
 }
 
-/// The field `compaction` of a topic's statistics.
+/// Returns the `compaction` field of a topic's stats.
 pub(super) fn stats(stats: Option<&CompactionStats>) -> Value {
     let stats = stats.copied().unwrap_or_default();
     json!({

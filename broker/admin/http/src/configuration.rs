@@ -1,4 +1,5 @@
-//! `/admin/v2/brokers/configuration`: the settings, and those that change while the broker runs.
+//! `/admin/v2/brokers/configuration`: reading the broker's settings, and changing dynamic settings
+//! at runtime.
 
 use crate::routes::Operation::ManageBroker;
 use crate::routes::{Routes, delete, get, post};
@@ -22,7 +23,7 @@ pub(super) fn routes() -> Routes {
         .route("/{name}/{value}", post(ManageBroker, set))
 }
 
-/// The names of the dynamic settings.
+/// Returns the names of the dynamic settings.
 async fn names() -> ApiResult {
     let names = DEFINITIONS
         .iter()
@@ -31,19 +32,20 @@ async fn names() -> ApiResult {
     Ok(response::value(&Value::Array(names.collect())))
 }
 
-/// The dynamic overrides, as they were written.
+/// Returns the dynamic overrides, exactly as they were submitted.
 async fn values(api: ApiState) -> ApiResult {
     let values = api.broker.configuration().overrides;
     Ok(response::value(&Value::from_iter(values)))
 }
 
-/// The current value of every setting.
+/// Returns the current value of every setting.
 async fn runtime(api: ApiState) -> ApiResult {
     let settings = api.settings();
     let all = DEFINITIONS
         .iter()
         .map(|each| (each.name, each.get(&settings)))
-        // Consoles show topic policies only if they find this setting. In Vela it cannot be turned off.
+        // Admin consoles show topic policies only if they find this setting. In Vela, topic
+        // policies are always enabled.
         .chain([("topicLevelPoliciesEnabled", "true".to_owned())]);
     Ok(response::value(&all.collect()))
 }
@@ -52,7 +54,8 @@ fn is_dynamic(name: &str) -> bool {
     definition(name).is_some_and(|definition| definition.dynamic)
 }
 
-/// A value that the setting cannot have is refused; Pulsar stores it without effect.
+/// Sets a dynamic setting. An invalid value is rejected, unlike in Pulsar, which stores it without
+/// effect.
 async fn set(
     api: ApiState,
     actor: Actor,
@@ -69,7 +72,8 @@ async fn set(
             definition.get(&settings)
         )));
     }
-    // The value outlives a restart and overrides the flag, so no role could ever undo an empty list.
+    // Reject an empty list: the override survives restarts and takes precedence over the flag, so
+    // no role could ever undo it.
     if name == SUPER_USERS && value.split(',').all(|role| role.trim().is_empty()) {
         return Err(response::failed(
             "superUserRoles must name at least one role",

@@ -1,7 +1,9 @@
-//! Refuses requests that a browser sends on behalf of another site's page.
+//! Rejects cross-site requests, which a browser sends on behalf of another site's page (CSRF
+//! protection).
 //!
-//! Such a request comes from inside the firewall, and with the user's client certificate. Browsers mark it by
-//! `Sec-Fetch-Site`, or over plain HTTP by `Origin` alone. Programs send neither header and are not concerned.
+//! Such a request comes from inside the firewall, and carries the user's client certificate.
+//! Browsers mark it with `Sec-Fetch-Site`, or over plain HTTP only with `Origin`. Other clients
+//! send neither header and are not affected.
 
 use crate::{ApiState, response};
 use axum::extract::Request;
@@ -35,9 +37,10 @@ fn is_allowed(method: &Method, headers: &HeaderMap, origins: &[String]) -> bool 
     }
     match (header("sec-fetch-site"), header("origin")) {
         (Some("same-origin" | "none"), _) | (None, None) => true,
-        // A link that the user follows, from a dashboard for instance.
+        // Allow a link that the user follows, for example from a dashboard.
         (Some(_), _) => method == Method::GET && is("sec-fetch-dest", "document"),
-        // A page can set X-Forwarded-Host only after a preflight request, which is refused here.
+        // X-Forwarded-Host can be trusted here: a page can set it only after a CORS preflight
+        // request, which is rejected.
         (None, Some(origin)) => origin
             .split_once("://")
             .is_some_and(|(_, host)| is("host", host) || is("x-forwarded-host", host)),

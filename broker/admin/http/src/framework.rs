@@ -1,4 +1,4 @@
-//! What Pulsar's web framework does around its resources: path normalization, OPTIONS, and error pages.
+//! Emulates the behavior of Pulsar's web framework: path normalization, OPTIONS and error pages.
 
 use crate::response::{JSON, PageMessage, reason};
 use crate::{ApiState, functions_worker, gateway, path_encoding, pulsar_paths};
@@ -13,7 +13,7 @@ use serde_json::json;
 #[derive(Clone)]
 struct Unrouted;
 
-/// The handler of paths that are not served.
+/// Handles requests for paths that match no route.
 pub(super) async fn unrouted(api: ApiState, uri: Uri) -> Response {
     if let Some(refusal) = gateway::misspelled_path(&api, uri.path()) {
         return refusal;
@@ -37,8 +37,8 @@ fn not_served(method: &Method, path: &str) -> Response {
     )
 }
 
-/// Middleware around all routes. It normalizes the path, answers OPTIONS, and gives errors without a body an error page
-/// in a form that the client accepts.
+/// Middleware for all routes. Normalizes the path, handles OPTIONS, and adds an error page in a
+/// format that the client accepts to any error response without a body.
 pub(super) async fn wrap(mut request: Request, next: Next) -> Response {
     let method = request.method().clone();
     let accept = accepted(request.headers());
@@ -48,7 +48,7 @@ pub(super) async fn wrap(mut request: Request, next: Next) -> Response {
         host.as_ref()
             .and_then(|host| host.to_str().ok())
             .unwrap_or("localhost"),
-        // The query of a WebSocket request may hold a token.
+        // Omit the query of a WebSocket request, because it may contain a token.
         match request.uri().path().starts_with("/ws/") {
             true => request.uri().path().to_owned(),
             false => request.uri().to_string(),
@@ -153,7 +153,7 @@ impl Accept {
     }
 }
 
-/// 405 with the allowed methods, or for OPTIONS 200 with them.
+/// Returns 405 with the allowed methods, or 200 with those methods for an OPTIONS request.
 fn not_allowed(response: Response, method: &Method, accept: &Accept, url: &str) -> Response {
     let allow = response
         .headers()
@@ -185,7 +185,7 @@ fn set_allow(response: &mut Response, methods: &[&str]) {
     }
 }
 
-/// The error page for a status. Only GET, HEAD and POST get one.
+/// Builds the error page for a status. Only GET, HEAD and POST requests get a body.
 fn page(
     status: StatusCode,
     message: Option<&str>,

@@ -1,7 +1,8 @@
-//! Passes the admin calls for functions, sources and sinks to `functionWorkerWebServiceURL`.
+//! Proxies the admin calls for functions, sources and sinks to `functionWorkerWebServiceURL`.
 //!
-//! The worker authorizes them, so a call has the credentials of its caller and never the broker's. Each call has a
-//! connection of its own, and both bodies are streamed. A redirect to another worker goes back to the client.
+//! The worker authorizes the calls, so a call carries the caller's credentials and never the
+//! broker's. Each call uses its own connection, and both bodies are streamed. A redirect to another
+//! worker is returned to the client.
 
 use crate::admission::{Unread, next_piece};
 use crate::cluster::handshake::{Fault, trusted};
@@ -25,7 +26,7 @@ use tokio::time::timeout;
 use vela_config::Settings;
 use vela_net::Dialer;
 
-/// The worker's resources below `/admin`. `pulsar-admin` calls the singular ones.
+/// The functions worker's resources under `/admin`. `pulsar-admin` uses the singular forms.
 const RESOURCES: [&str; 8] = [
     "v2/functions",
     "v2/worker",
@@ -52,20 +53,23 @@ const RESPONSE_HEADERS: [&str; 6] = [
     "location",
     "www-authenticate",
 ];
-/// Marks a forwarded call, so that a URL that leads back to a broker makes no loop.
+/// `Via` header value that marks a forwarded call, to detect a loop if the worker URL points back
+/// to a broker.
 const VIA: HeaderValue = HeaderValue::from_static("1.1 vela-functions");
 
-/// Calls at the worker at once, each with a socket. Further ones wait for `httpServerIdleTimeout`, and then get 503.
+/// Maximum number of concurrent calls to the worker, each with its own socket. Further calls wait
+/// up to `httpServerIdleTimeout`, and then get 503.
 pub(super) const CALLS: u64 = 32;
 /// Bytes that a connection to the worker buffers in each direction.
 const BUFFER_BYTES: usize = 32 << 10;
-/// What a call is charged for those buffers, the pieces on their way, and TLS.
+/// Memory charged per call, for the connection buffers, the body chunks in flight, and TLS.
 const CALL_BYTES: u64 = 256 << 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Seconds for sending a call and getting its status. Then it gets 504.
+/// Timeout in seconds for sending a call and receiving the response status. On timeout, the client
+/// gets 504.
 const ANSWER_SECONDS: u64 = 600;
 
-/// Whether a path is one of the worker's.
+/// Returns whether a path belongs to the functions worker's API.
 pub(super) fn serves(path: &str) -> bool {
     let rest = |resource| path.strip_prefix("/admin/")?.strip_prefix(resource);
     RESOURCES
@@ -74,12 +78,12 @@ pub(super) fn serves(path: &str) -> bool {
         .any(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
-/// None without the setting.
+/// Returns the proxy routes, or no routes if `functionWorkerWebServiceURL` is not set.
 pub(super) fn routes(settings: &Settings) -> Routes {
     if settings.function_worker_web_service_url.is_none() {
         return Routes::new();
     }
-    // Earlier versions ignored the setting, so a wrong value does not end the start.
+    // Earlier versions ignored this setting, so an invalid value must not prevent startup.
     if let Err(error) = Worker::of(settings) {
         tracing::error!("calls for functions will fail: {error}");
     }
@@ -144,10 +148,11 @@ impl Worker {
     }
 }
 
-/// Dropping it closes the socket.
+/// An HTTP connection to the functions worker. Dropping this value closes the socket.
 struct Connection {
     sender: SendRequest<Body>,
-    /// Its error also fails the call or the response's body, which report it.
+    /// The task that drives the connection. Its error is not read here, because the same failure
+    /// surfaces in the call or the response body.
     _task: JoinSet<hyper::Result<()>>,
 }
 
@@ -180,7 +185,7 @@ fn check(call: &Parts) -> Result<(), ApiError> {
         let text = "functionWorkerWebServiceURL leads to a broker, not to a functions worker";
         return Err(response::reason(StatusCode::LOOP_DETECTED, text).into());
     }
-    // The worker would resolve such a path to one outside its admin API.
+    // Reject `..`, because the worker would resolve such a path to one outside its admin API.
     match params::decode(call.uri.path())
         .split(['/', ';'])
         .any(|it| it == "..")
@@ -190,7 +195,8 @@ fn check(call: &Parts) -> Result<(), ApiError> {
     }
 }
 
-/// The request to the worker. Its body stalls once `answered` ends: if it ended, a part would look like the whole.
+/// Builds the request to the worker. Once `answered` completes, the body stalls instead of ending,
+/// because an ended body would make a partial upload look complete.
 async fn request(
     api: &ApiState,
     worker: &Worker,
@@ -261,7 +267,7 @@ async fn forward(api: ApiState, body: Unread, call: Parts) -> ApiResult {
             piece.map(|piece| Some((piece?, (body, held))))
         },
     );
-    // The answer may be a user's file, and has the origin of the web page.
+    // Sandbox the response, because it may be a user's file and is served from the web UI's origin.
     let sandbox = [(header::CONTENT_SECURITY_POLICY, "sandbox")];
     let headers = only(&head.headers, &RESPONSE_HEADERS);
     Ok((head.status, headers, sandbox, Body::from_stream(pieces)).into_response())

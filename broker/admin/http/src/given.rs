@@ -1,5 +1,6 @@
-//! JSON that a client has sent, read in place. A reader turns the members that it knows into its own types, and all
-//! others take no memory. A tree of small objects would take 90 times its text.
+//! Zero-copy access to JSON sent by a client. Callers convert the members that they know into their
+//! own types, and all other members use no memory. A parsed tree of small objects would take 90
+//! times the size of its text.
 
 use serde::de::{self, Deserialize, DeserializeOwned, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
@@ -7,16 +8,17 @@ use serde_json::value::RawValue;
 use std::borrow::Cow;
 use std::fmt;
 
-/// Members of an object whose places are noted. The further ones are searched for each name that is asked for.
+/// Number of an object's members that are indexed. Members beyond that are scanned on each lookup.
 const INDEXED: usize = 32;
-/// Characters of an array or an object that an error repeats.
+/// Maximum number of characters of an array or object that are quoted in an error message.
 const QUOTED: usize = 1024;
-/// About what a tree takes for a node of a map, for a member in it, and for an item of an array, in bytes.
+/// Approximate memory of a parsed JSON tree, in bytes: per map node, per map member and per array
+/// item.
 const NODE_BYTES: usize = 640;
 const MEMBER_BYTES: usize = 128;
 const ITEM_BYTES: usize = 32;
 
-/// The text of one valid JSON value, without space around it.
+/// The unparsed text of one valid JSON value, without surrounding whitespace.
 #[derive(Clone, Copy)]
 pub(super) struct Given<'a>(&'a str);
 
@@ -29,7 +31,8 @@ impl Default for Given<'_> {
 impl<'a> Given<'a> {
     pub(super) const NULL: Self = Self("null");
 
-    /// Accepts and refuses what parsing into a tree would, with the same errors.
+    /// Validates `text` as JSON. Accepts and rejects the same inputs as parsing into a tree, with
+    /// the same errors.
     pub(super) fn parse(text: &'a str) -> serde_json::Result<Self> {
         serde_json::from_str::<TreeSize>(text)?;
         Ok(Self(text.trim()))
@@ -39,14 +42,14 @@ impl<'a> Given<'a> {
         self.0 == "null"
     }
 
-    /// The value, unless it is an array or an object.
+    /// Returns the parsed value, or `None` for an array or an object.
     pub(super) fn scalar(self) -> Option<Value> {
         Some(self)
             .filter(|it| !it.0.starts_with(['[', '{']))?
             .read()
     }
 
-    /// A string, without its escapes.
+    /// Returns the unescaped string, or `None` if the value is not a string.
     pub(super) fn text(self) -> Option<Cow<'a, str>> {
         let inner = self.0.strip_prefix('"')?.strip_suffix('"')?;
         match inner.contains('\\') {
@@ -55,18 +58,19 @@ impl<'a> Given<'a> {
         }
     }
 
-    /// A string, or the text of a number or a boolean.
+    /// Returns a string, or the text of a number or boolean.
     pub(super) fn lenient_text(self) -> Option<Cow<'a, str>> {
         let other = || Some(self.scalar().filter(|it| !it.is_null())?.to_string().into());
         self.text().or_else(other)
     }
 
-    /// The items of an array.
+    /// Returns an iterator over the items, or `None` if the value is not an array.
     pub(super) fn items(self) -> Option<Items<'a>> {
         self.0.strip_prefix('[').map(Items)
     }
 
-    /// The members of an object, in the order of the text. A name may recur; then the last one counts.
+    /// Returns an iterator over an object's members, in text order. If a name is repeated, its last
+    /// value is the effective one.
     pub(super) fn members(self) -> Option<Members<'a>> {
         self.0.strip_prefix('{').map(Items).map(Members)
     }
@@ -77,20 +81,21 @@ impl<'a> Given<'a> {
         Some(Object { first, rest })
     }
 
-    /// One member; `null` if it is absent, or if this is no object.
+    /// Returns the member `name`, or `null` if the member is absent or the value is not an object.
     pub(super) fn field(self, name: &str) -> Self {
         self.members()
             .and_then(|it| it.last_named(name))
             .unwrap_or_default()
     }
 
-    /// The bytes that its tree would take beyond `factor` times its text.
+    /// Returns the number of bytes by which the parsed tree would exceed `factor` times the text's
+    /// size.
     pub(super) fn excess(self, factor: u64) -> u64 {
         let bytes = self.read().map_or(0, |TreeSize(bytes)| bytes as u64);
         bytes.saturating_sub(self.0.len() as u64 * factor)
     }
 
-    /// The whole value.
+    /// Parses the whole value into a JSON tree.
     pub(super) fn tree(self) -> Option<Value> {
         self.read()
     }
@@ -100,7 +105,7 @@ impl<'a> Given<'a> {
     }
 }
 
-/// The form for errors.
+/// Formats the value for error messages, truncating long arrays and objects.
 impl fmt::Display for Given<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let short = || Some(self).filter(|it| it.0.len() <= QUOTED)?.read();
@@ -111,7 +116,7 @@ impl fmt::Display for Given<'_> {
     }
 }
 
-/// The rest of an array, or of an object as names and values in turn.
+/// Iterator over the remaining items of an array, or over an object's alternating names and values.
 #[derive(Clone)]
 pub(super) struct Items<'a>(&'a str);
 
@@ -132,7 +137,7 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
-/// The rest of an object.
+/// Iterator over the remaining members of an object.
 #[derive(Clone)]
 pub(super) struct Members<'a>(Items<'a>);
 
@@ -150,26 +155,26 @@ impl<'a> Members<'a> {
     }
 }
 
-/// An object of which several members are read.
+/// An unparsed JSON object, indexed for looking up several members.
 pub(super) struct Object<'a> {
     first: Vec<(Cow<'a, str>, Given<'a>)>,
     rest: Members<'a>,
 }
 
 impl<'a> Object<'a> {
-    /// A member, which may be `null`.
+    /// Returns the member `name`, even if its value is `null`.
     pub(super) fn member(&self, name: &str) -> Option<Given<'a>> {
         let indexed = || Some(self.first.iter().rfind(|(known, _)| known == name)?.1);
         self.rest.clone().last_named(name).or_else(indexed)
     }
 
-    /// A member that is not `null`.
+    /// Returns the member `name`, treating `null` as absent.
     pub(super) fn get(&self, name: &str) -> Option<Given<'a>> {
         self.member(name).filter(|value| !value.is_null())
     }
 }
 
-/// The bytes that a value would take as a tree.
+/// The estimated memory in bytes that a JSON value would use as a parsed tree.
 struct TreeSize(usize);
 
 impl<'de> Deserialize<'de> for TreeSize {

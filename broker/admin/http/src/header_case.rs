@@ -15,10 +15,10 @@ use std::convert::Infallible;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 
-/// The extensions that make hyper write these header names as they are spelled here.
+/// Returns response extensions that make hyper write these header names with their exact case.
 ///
 /// # Errors
-/// If no socket pair can be created.
+/// Fails if a socket pair cannot be created.
 pub(super) async fn of(names: impl Iterator<Item = String>) -> io::Result<Extensions> {
     let (mut client, server) = UnixStream::pair()?;
     let headers: String = names.map(|name| format!("{name}: x\r\n")).collect();

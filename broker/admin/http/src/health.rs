@@ -1,6 +1,8 @@
-//! Health checks: whether the cores run, and whether the shards and the metadata store take writes.
+//! Health checks: whether the cores are running, and whether the shards and the metadata store
+//! accept writes.
 //!
-//! In a cluster the journal stands for the disk. etcd is not checked: a broker serves its shards without it.
+//! In a cluster, the journal is checked instead of the disk. etcd is not checked, because a broker
+//! can serve its shards without it.
 
 use crate::params::Params;
 use crate::{ApiState, CoreSample, Sample, response};
@@ -12,23 +14,24 @@ use vela_cluster::Status;
 use vela_engine::{ShardHealth, ShardStats};
 use vela_log_io::meta::MetaError;
 
-/// How long storage may take to finish any write before it counts as hung.
+/// Storage is considered hung if no write completes within this time.
 const HUNG: Duration = Duration::from_secs(30);
 
-/// The volume of the data directory.
+/// The capacity of the volume that holds the data directory.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskSample {
-    /// Size in bytes.
+    /// Total size of the volume, in bytes.
     pub size: u64,
-    /// About how many more bytes can be published before publishes are refused.
+    /// Approximate number of bytes that can still be published before publishes are rejected.
     pub room: u64,
 }
 
-/// Which failures of storage a check reports.
+/// Selects the storage failures that a health check reports.
 #[derive(Clone, Copy, PartialEq)]
 enum CheckScope {
     All,
-    /// All but the bucket and damaged data: a restart repairs neither, and interrupts the other shards.
+    /// All failures except those of the bucket and damaged data. A restart would fix neither, and
+    /// would interrupt the other shards.
     Restartable,
     None,
 }
@@ -37,7 +40,7 @@ fn is_hung(since: Option<Instant>) -> bool {
     since.is_some_and(|since| since.elapsed() >= HUNG)
 }
 
-/// Why a shard takes no writes, unless that is because the disk is full.
+/// Returns the reason why a shard accepts no writes. A full disk is not reported as a failure.
 pub(super) fn shard_failure(core: &CoreSample, shard: &ShardStats) -> Option<&'static str> {
     match shard.state {
         ShardHealth::Damaged => Some("its log is damaged; run `vela check` and `vela repair`"),
@@ -51,7 +54,8 @@ pub(super) fn shard_failure(core: &CoreSample, shard: &ShardStats) -> Option<&'s
     }
 }
 
-/// Why the metadata store takes no writes, unless that is because the disk is full.
+/// Returns the reason why the metadata store accepts no writes. A full disk is not reported as a
+/// failure.
 pub(super) fn metadata_failure(sample: &Sample) -> Option<&'static str> {
     match sample.metadata.failure {
         None | Some(MetaError::Full(_)) => {
@@ -63,7 +67,8 @@ pub(super) fn metadata_failure(sample: &Sample) -> Option<&'static str> {
     }
 }
 
-/// The first storage failure. The text has no paths, since `/status.html` is public.
+/// Returns the first storage failure, if any. The text contains no file paths, because
+/// `/status.html` is public.
 async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> Option<String> {
     if scope == CheckScope::None {
         return None;
@@ -75,7 +80,8 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
     }
     for core in &sample.cores {
         for shard in &core.engine.shards {
-            // Only the journal knows whether a write to the bucket hangs or is slow.
+            // In a cluster, only the journal can tell whether a write to the bucket is hung or just
+            // slow.
             let is_for_journal = api.peers.is_some() && shard.state == ShardHealth::Writable;
             if let Some(why) = shard_failure(core, shard).filter(|_| !is_for_journal)
                 && (scope == CheckScope::All || shard.state != ShardHealth::Damaged)
@@ -100,7 +106,8 @@ async fn storage_failure(api: &ApiState, sample: &Sample, scope: CheckScope) -> 
     }
 }
 
-/// No failure of the bucket is a reason to restart: all brokers have it, and each write is repeated until it succeeds.
+/// Returns a failure of the journal or of loading a shard. Bucket failures are no reason to
+/// restart, because they affect all brokers and each write is retried until it succeeds.
 fn node_failure(status: &Status, scope: CheckScope) -> Option<String> {
     if scope != CheckScope::All {
         return None;
@@ -112,7 +119,7 @@ fn node_failure(status: &Status, scope: CheckScope) -> Option<String> {
     Some(format!("Shard {shard} cannot be loaded; see `vela why`"))
 }
 
-/// The state of storage, for the overview.
+/// Returns the storage status as JSON, for the web UI's overview.
 pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Value {
     let failure = storage_failure(api, sample, CheckScope::All).await;
     let bucket = sample.bucket.as_ref().filter(|it| !it.is_passive);
@@ -128,7 +135,7 @@ pub(super) async fn storage(api: &ApiState, sample: &Sample) -> serde_json::Valu
     })
 }
 
-/// The error response, if the broker cannot do its work.
+/// Returns the error response if the broker is unhealthy, or `None` if it is healthy.
 async fn failure_response(api: &ApiState, scope: CheckScope) -> Option<Response> {
     let sample = api.broker.sample();
     if !sample.ready {
@@ -150,9 +157,11 @@ pub(super) async fn health(api: ApiState) -> Response {
         .unwrap_or_else(|| response::text("ok".to_owned()))
 }
 
-/// The check for load balancers. The status file is an operator's switch: without it the broker gets no new clients.
+/// The health check for load balancers. Operators can remove the status file to stop the broker
+/// from getting new clients.
 ///
-/// The parameter `probe` names a Kubernetes probe, which must not cut clients off from the shards that work.
+/// The `probe` parameter names a Kubernetes probe. Such probes are more lenient, because they must
+/// not cut clients off from the shards that still work.
 pub(super) async fn status(api: ApiState, params: Params) -> Response {
     let settings = api.settings();
     let file = settings.status_file_path.as_deref();
@@ -181,7 +190,7 @@ pub(super) async fn status(api: ApiState, params: Params) -> Response {
         .unwrap_or_else(|| "OK".into_response())
 }
 
-/// As in Pulsar, this reports only that the start is complete.
+/// As in Pulsar, reports only whether startup is complete.
 pub(super) async fn ready(api: ApiState) -> Response {
     if api.broker.sample().ready {
         response::text("ok".to_owned())
@@ -201,7 +210,8 @@ mod tests {
     use super::super::tests::Http;
     use super::*;
 
-    /// The statuses of health, `/status.html`, liveness, readiness and `ready`.
+    /// Returns the HTTP statuses of the health endpoint, `/status.html`, the liveness and readiness
+    /// probes, and `ready`.
     fn statuses(http: &Http) -> [u16; 5] {
         [
             "/admin/v2/brokers/health",

@@ -1,4 +1,4 @@
-//! Interrupted admin calls come before new ones.
+//! Completes interrupted admin operations before a new operation on the same resource runs.
 
 use crate::{ApiResult, ApiState};
 use axum::extract::{FromRequestParts, Path, Request};
@@ -7,10 +7,11 @@ use std::collections::HashMap;
 use vela_control::intents::Scope;
 use vela_engine::name::TopicName;
 
-/// Runs before every handler that changes something.
+/// Middleware for every modifying handler. First completes any interrupted operation that affects
+/// the resource in the path.
 pub(super) async fn complete_first(api: ApiState, request: Request, next: Next) -> ApiResult {
     let (mut parts, body) = request.into_parts();
-    // The handler refuses a path that cannot be read.
+    // Ignore an unparsable path here, because the handler rejects it.
     let path = Path::<HashMap<String, String>>::from_request_parts(&mut parts, &api).await;
     if let Some(scope) = path.ok().and_then(|path| scope_of(&path)) {
         vela_control::intents::complete_first(&api, scope).await?;
@@ -18,7 +19,8 @@ pub(super) async fn complete_first(api: ApiState, request: Request, next: Next) 
     Ok(next.run(Request::from_parts(parts, body)).await)
 }
 
-/// The narrowest scope that the parameters of a route name.
+/// Returns the most specific resource (topic, namespace, tenant or cluster) named by a route's path
+/// parameters.
 fn scope_of(path: &HashMap<String, String>) -> Option<Scope> {
     let Some(tenant) = path.get("tenant") else {
         return path.get("cluster").map(|name| Scope::cluster(name));

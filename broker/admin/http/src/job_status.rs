@@ -1,11 +1,12 @@
-//! What the jobs of the control plane have found in their last rounds.
+//! Stores the latest results of the control plane's background jobs.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use vela_control::geo::Unconfirmed;
 use vela_control::jobs::{Failures, JobReport};
 
-/// The last [`JobReport`] of each kind. Only the leader has others than `unconfirmed`.
+/// The latest [`JobReport`] of each kind. All fields except `unconfirmed` are populated only on the
+/// leader.
 #[derive(Default)]
 pub(super) struct LastReports {
     pub(super) unscaled: BTreeMap<String, String>,

@@ -1,8 +1,8 @@
-//! The broker's HTTP server: Apache Pulsar's admin API, lookups, WebSocket and REST produce, health checks, metrics
-//! and the web page.
+//! The broker's HTTP server: Apache Pulsar's admin API, lookups, WebSocket and REST produce, health
+//! checks, metrics and the web UI.
 //!
-//! It runs on its own thread, so that no request takes time from a core, and reaches the rest of the broker only
-//! through the [`Broker`] trait.
+//! The server runs on its own thread, so that requests take no time from the cores. It accesses the
+//! rest of the broker only through the [`Broker`] trait.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -118,37 +118,39 @@ pub use self::metrics::histograms::{TurnSample, WriteSample};
 pub use self::sample::{CoreSample, MemorySample, Sample};
 pub use self::upgrade::Directory;
 
-/// The settings at one moment.
+/// A snapshot of the broker's settings.
 #[derive(Debug, Clone)]
 pub struct Configuration {
     /// The settings in effect.
     pub settings: Arc<Settings>,
-    /// The dynamic overrides by name, as they were written.
+    /// The dynamic overrides by setting name, exactly as they were submitted.
     pub overrides: BTreeMap<String, String>,
 }
 
-/// What the broker knows of its build and its settings at the start.
+/// Information about the broker's build and settings, determined at startup.
 #[derive(Debug, Clone, Default)]
 pub struct Startup {
     /// The Git commit of the build; empty if unknown.
     pub commit: &'static str,
     /// The settings that are compared with those of other brokers.
     pub profile: vela_config::record::Profile,
-    /// The time of the start, if the data directory had a backup and the settings name none.
+    /// The startup time, if the data directory was previously backed up but the current settings
+    /// configure no backup.
     pub backup_off_since: Option<std::time::Instant>,
 }
 
-/// What the HTTP server needs from the broker. The methods are called on the HTTP thread, and must not block.
+/// The HTTP server's interface to the rest of the broker. The methods are called on the HTTP
+/// thread, and must not block.
 pub trait Broker: Send + Sync + 'static {
-    /// The current state.
+    /// Returns a snapshot of the broker's current state and metrics.
     fn sample(&self) -> Sample;
-    /// The current settings.
+    /// Returns the current settings.
     fn configuration(&self) -> Configuration;
-    /// What the start has found out about the settings.
+    /// Returns the build and settings information determined at startup.
     fn startup(&self) -> Arc<Startup> {
         Arc::default()
     }
-    /// The authentication providers; `None` if authentication is off.
+    /// Returns the authentication providers, or `None` if authentication is disabled.
     fn authenticator(&self) -> Option<&Authenticator>;
     /// Reads or changes metadata. `done` is called once, on any thread: with the value read, with an error, or when
     /// every core has applied the change.
@@ -156,7 +158,7 @@ pub trait Broker: Send + Sync + 'static {
     /// Like [`MetaRequest::List`], but the values may be empty.
     ///
     /// # Errors
-    /// If the store does not take the request; `done` is not called then.
+    /// Fails if the store does not accept the request. `done` is then not called.
     fn metadata_keys(
         &self,
         prefix: String,
@@ -165,54 +167,55 @@ pub trait Broker: Send + Sync + 'static {
         self.metadata(MetaRequest::List { prefix }, done);
         Ok(())
     }
-    /// The routing table, and the addresses that clients are given.
+    /// Returns the routing table and the addresses advertised to clients.
     fn topology(&self) -> Topology;
-    /// The account of buffer memory.
+    /// Returns the limiter that tracks buffer memory.
     fn limiter(&self) -> Arc<MemoryLimiter>;
-    /// The account of all memory.
+    /// Returns the broker-wide memory account.
     fn account(&self) -> Account {
         Account::default()
     }
-    /// The budget for the kernel's buffers of sockets.
+    /// Returns the memory budget for kernel socket buffers.
     fn sockets(&self) -> Arc<SocketBudget> {
         SocketBudget::new(self.account())
     }
-    /// What makes connections of the binary protocol to the cores. Called once.
+    /// Returns the dialer that opens binary protocol connections to the cores. Called once.
     fn dialer(&self) -> Box<dyn Dialer>;
-    /// Sends a request to a core. The answer is given once, on a core's thread.
+    /// Sends a request to a core. `responder` is called once, on a core's thread.
     ///
     /// # Errors
-    /// Returns the request if the core's mailbox is full; the caller should retry.
+    /// Returns the request if the core's mailbox is full. The caller should retry.
     fn ask(
         &self,
         core: CoreId,
         responder: Responder,
         request: Box<Request>,
     ) -> Result<(), (Responder, Box<Request>)>;
-    /// The cluster that the broker is a member of; `None` for the embedded broker. Called once.
+    /// Returns the cluster that the broker belongs to, or `None` for a single broker. Called once.
     fn cluster(&self) -> Option<Cluster> {
         None
     }
-    /// The data directory; `None` in a cluster, and when the broker has stopped.
+    /// Returns the data directory, or `None` in a cluster or after the broker has stopped.
     fn directory(&self) -> Option<Arc<dyn Directory>> {
         None
     }
 }
 
-/// The routing table, and the addresses that clients are given.
+/// The routing table and the addresses advertised to clients.
 #[derive(Debug, Clone, Default)]
 pub struct Topology {
     /// Which core owns which shard.
     pub routing: Arc<vela_engine::RoutingTable>,
-    /// Host name or address given to clients; `None`: the one that the client already uses.
+    /// Host name or address advertised to clients. `None` means the address that the client already
+    /// uses.
     pub advertised: Option<String>,
-    /// Port of the binary protocol. This and the next three are 0 if they are off.
+    /// The binary protocol port. This port and the next three are 0 if disabled.
     pub port: u16,
-    /// Port of the binary protocol with TLS.
+    /// The binary protocol port with TLS.
     pub port_tls: u16,
-    /// Port of HTTP.
+    /// The HTTP port.
     pub web_port: u16,
-    /// Port of HTTPS.
+    /// The HTTPS port.
     pub web_port_tls: u16,
     /// The dedicated port of each core; empty if there are none.
     pub core_ports: Vec<u16>,
@@ -232,20 +235,21 @@ type ApiResult = Result<Response, response::ApiError>;
 struct ApiState {
     broker: Arc<dyn Broker>,
     control: Control,
-    /// The other brokers; `None` in the embedded broker.
+    /// Client for calls to the other brokers. `None` on a single broker.
     peers: Option<Arc<Peers>>,
     metrics: Arc<Metrics>,
     diagnostics: Arc<diagnosis::Diagnostics>,
     gateway: Arc<gateway::Gateway>,
     jobs: job_status::JobStatus,
-    /// Searches of the web page for messages.
+    /// Limits concurrent message searches from the web UI.
     searches: Pool,
-    /// Request bodies, and what is read from them.
+    /// Memory pool for request bodies and the data parsed from them.
     bodies: MemoryPool,
-    /// Responses, and what they are written from.
+    /// Memory pool for responses and the data that they are built from.
     answers: MemoryPool,
     transfers: packages::Transfers,
-    /// Calls of the functions worker. It calls back while they wait, so they share no pool with other requests.
+    /// Limits calls proxied to the functions worker. The worker calls back into the broker while
+    /// these calls wait, so they share no pool with other requests.
     worker_calls: Pool,
     worker_memory: MemoryPool,
     /// Attached to responses whose header names must have Pulsar's case.
@@ -303,12 +307,12 @@ impl FromRequestParts<ApiState> for ApiState {
 /// The running HTTP server. Dropping it stops the server.
 #[derive(Debug)]
 pub struct Server {
-    /// One for each port. The thread is not joined, because idle keep-alive connections would delay a graceful
-    /// shutdown. It ends with the process.
+    /// One stop signal per port. The server thread is not joined, because idle keep-alive
+    /// connections would delay a graceful shutdown. The thread ends with the process.
     _stop: Vec<oneshot::Sender<()>>,
 }
 
-/// A port to serve.
+/// A listening HTTP or HTTPS port.
 pub struct WebPort {
     /// The listening socket.
     pub listener: TcpListener,
@@ -316,10 +320,10 @@ pub struct WebPort {
     pub tls: Option<Arc<Handshaker>>,
 }
 
-/// Serves HTTP on all of `ports`, which must be non-blocking.
+/// Serves HTTP on all `ports`, whose listeners must be non-blocking.
 ///
 /// # Errors
-/// If the thread or its event loop cannot be created.
+/// Fails if the thread or its event loop cannot be created.
 pub fn start(ports: Vec<WebPort>, broker: Arc<dyn Broker>) -> io::Result<Server> {
     start_with(ports, broker, host::TIMEOUT)
 }

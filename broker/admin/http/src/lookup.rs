@@ -1,4 +1,4 @@
-//! `/lookup/v2/topic`: which broker serves a topic.
+//! `/lookup/v2/topic`: HTTP lookup of the broker that serves a topic.
 
 use crate::params::Params;
 use crate::response::{self, ApiError};
@@ -77,7 +77,8 @@ async fn lookup(
     }
     let mut found = json!({
         "brokerId": urls.broker_id,
-        // The Python client (C++ underneath) crashes without this field, even if it wants the URL with TLS.
+        // The Python client (built on the C++ client) crashes if this field is missing, even when
+        // it uses the TLS URL.
         "brokerUrl": "",
         "brokerUrlSsl": "",
     });
@@ -98,7 +99,7 @@ async fn lookup(
     Ok(response::value(&found))
 }
 
-/// 404 for a missing topic that its first client would not create.
+/// Fails with 404 if the topic does not exist and would not be auto-created by its first client.
 async fn check_exists(api: &ApiState, target: &TopicTarget) -> Result<(), ApiError> {
     let name = &target.name;
     if is_coordinator(api, name) {
@@ -116,7 +117,7 @@ async fn check_exists(api: &ApiState, target: &TopicTarget) -> Result<(), ApiErr
     Ok(())
 }
 
-/// The port in a `Host` header.
+/// Returns the port in a `Host` header.
 fn port_of(host: &str) -> Option<u16> {
     host.rsplit_once(':')?.1.parse().ok()
 }

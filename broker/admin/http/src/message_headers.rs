@@ -1,4 +1,5 @@
-//! The metadata of a message as headers, with the names and forms that Apache Pulsar gives them.
+//! Converts message metadata to HTTP response headers, with the same names and formats as Apache
+//! Pulsar.
 
 use crate::clock::time;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
@@ -12,7 +13,7 @@ use vela_proto::{BrokerEntryMetadata, CompressionType, MessageMetadata};
 
 /// The prefix of every header name.
 const PREFIX: &str = "X-Pulsar-";
-/// Repeated for each of the message's encryption keys.
+/// Name of the header that is repeated for each of a message's encryption keys.
 const ENCRYPTION_KEYS: &str = "Base64-encryption-keys";
 
 /// The message that the headers describe.
@@ -20,13 +21,14 @@ pub(super) struct StoredMessage<'a> {
     pub(super) position: Position,
     pub(super) metadata: &'a MessageMetadata,
     pub(super) broker_metadata: BrokerEntryMetadata,
-    /// Bytes of the payload as it is stored.
+    /// Size of the stored payload, in bytes.
     pub(super) size: usize,
     pub(super) transaction: EntryState,
 }
 
 impl StoredMessage<'_> {
-    /// The value of a header that only messages of transactions have. The Go client puts no id into the metadata.
+    /// Returns `value` as a header value if the message belongs to a transaction. The entry state
+    /// is checked too, because the Go client puts no transaction id in the metadata.
     fn in_transaction(&self, value: bool) -> Option<String> {
         let EntryState {
             is_aborted,
@@ -40,7 +42,7 @@ impl StoredMessage<'_> {
 
 type Header = (&'static str, fn(&StoredMessage<'_>) -> Option<String>);
 
-/// In Pulsar's order. A field that the producer has not set has no header.
+/// The message headers, in Pulsar's order. A field that the producer did not set gets no header.
 const HEADERS: [Header; 37] = [
     ("Message-ID", |message| Some(message.position.to_string())),
     ("Broker-Entry-METADATA-timestamp", |message| {
@@ -147,7 +149,7 @@ const HEADERS: [Header; 37] = [
     }),
 ];
 
-/// All header names, in Pulsar's case.
+/// Returns all header names, capitalized as in Pulsar.
 pub(super) fn names() -> impl Iterator<Item = String> {
     let names = HEADERS.iter().map(|(name, _)| *name);
     let names = names.chain([ENCRYPTION_KEYS]);
@@ -176,7 +178,7 @@ fn base64(bytes: Option<impl AsRef<[u8]>>) -> Option<String> {
     bytes.map(|bytes| STANDARD.encode(bytes))
 }
 
-/// The properties as JSON in ASCII, so that any text survives in a header.
+/// Returns the message properties as ASCII-only JSON, so that any text is safe in a header.
 fn properties(metadata: &MessageMetadata) -> String {
     let properties = metadata.properties.iter();
     let properties: Map<String, Value> = properties
@@ -195,8 +197,8 @@ fn properties(metadata: &MessageMetadata) -> String {
     ascii
 }
 
-/// Header values are Latin-1 without control characters. As in Java servers, other characters become question marks, so
-/// no text from a producer can end a header and begin another.
+/// Encodes a header value as Latin-1 without control characters. As in Java servers, other
+/// characters become question marks, so a producer's text cannot inject another header.
 fn latin(text: &str) -> Vec<u8> {
     let bytes = text
         .chars()
@@ -240,7 +242,7 @@ mod tests {
         }
     }
 
-    /// As Apache Pulsar 5.0.1 has them.
+    /// The expected headers are those that Apache Pulsar 5.0.1 returns.
     #[test]
     fn what_has_no_text_comes_in_base64() {
         let key = |key: &str, value: &[u8]| EncryptionKeys {

@@ -1,6 +1,7 @@
-//! `getMessageIdByIndex` (PIP-415): a binary search over a topic's entries for an index of their broker entry metadata.
+//! `getMessageIdByIndex` (PIP-415): a binary search over a topic's entries for the message with a
+//! given broker entry metadata index.
 //!
-//! Each step is one request for the n-th entry, so the search needs no state in a core.
+//! Each step is one request for the n-th entry, so the search keeps no state in a core.
 
 use crate::params::Params;
 use crate::response::{self, ApiError};
@@ -15,9 +16,10 @@ use vela_config::Interceptors;
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_log::Position;
 
-/// Searches for one request. A search is repeated if entries were deleted meanwhile, since their numbers then shift.
+/// Maximum number of search attempts per request. A search is repeated if entries were deleted in
+/// the meantime, because that shifts the entry numbers.
 const TRIES: usize = 4;
-/// Markers in a row that a step passes over.
+/// Maximum number of consecutive marker entries that one search step skips.
 const MARKERS_MAX: u64 = 64;
 
 pub(super) fn routes(base: &str) -> Routes {
@@ -25,14 +27,15 @@ pub(super) fn routes(base: &str) -> Routes {
 }
 
 struct Probe {
-    /// The entry's number, from 1.
+    /// The entry's 1-based number within the topic.
     number: u64,
     position: Position,
-    /// The indexes of its messages; `None` if it was stored before the broker kept indexes.
+    /// The index range of the entry's messages, or `None` if the entry was stored before the broker
+    /// recorded indexes.
     indexes: Option<RangeInclusive<u64>>,
 }
 
-/// The first entry from `number` on that holds messages.
+/// Returns the first entry at or after `number` that holds messages.
 async fn probe(
     api: &ApiState,
     target: &TopicTarget,
@@ -45,11 +48,11 @@ async fn probe(
         };
         let (position, data) = match api.cores.ask(&target.name, request).await? {
             Answer::Entry { position, data } => (position, data),
-            // A merge may have removed the entry.
+            // A table merge may have removed the entry from storage.
             Answer::NoMessage => continue,
             other => return Err(target.error(other)),
         };
-        // A repair leaves an empty entry in the place of a lost one.
+        // Skip an entry without metadata: a repair replaces a lost entry with an empty one.
         let Some((entry, metadata)) = Entry::parse(&data)
             .ok()
             .and_then(|entry| Some((entry, entry.metadata_view()?)))
@@ -77,7 +80,7 @@ async fn probe(
     Ok(None)
 }
 
-/// The entry that holds the message of this index.
+/// Returns the position of the entry that contains the message with this index.
 async fn search(
     api: &ApiState,
     target: &TopicTarget,

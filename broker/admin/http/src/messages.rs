@@ -17,9 +17,10 @@ use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 use vela_proto::CompressionType;
 
-/// Largest payload that is decompressed for a response.
+/// Maximum payload size that is decompressed for a response.
 const PAYLOAD_MAX: usize = 64 << 20;
-/// Copies of metadata at once: decoded, as a tree of JSON, as texts, and as a header.
+/// Number of simultaneous copies of message metadata: decoded, as a JSON tree, as strings, and as a
+/// header.
 const METADATA_COPIES: usize = 6;
 
 pub(super) fn routes(base: &str) -> Routes {
@@ -69,7 +70,7 @@ async fn fetch(
     request: TopicRequest,
     none: &str,
 ) -> ApiResult {
-    // The size of the entry is not known before it is here.
+    // Reserve the maximum size, because the entry's size is unknown until it has been read.
     let largest = api.answers.size().min(api.settings().max_message_size);
     let lease = api.answers.reserve(api.owner(), largest).await?;
     match api.cores.ask(&target.name, request).await? {
@@ -82,7 +83,8 @@ async fn fetch(
     }
 }
 
-/// The response for a stored entry: the payload as the body, the metadata as headers. A batch is not unpacked.
+/// Builds the response for a stored entry, with the payload as the body and the metadata as
+/// headers. A batch is not unpacked.
 fn message(
     api: &ApiState,
     position: Position,

@@ -1,4 +1,4 @@
-//! The routes that move running clients to another cluster (PIP-188).
+//! The routes that migrate running clients to another cluster (PIP-188).
 
 use crate::body::{self, RequestBody};
 use crate::params::Params;
@@ -18,7 +18,7 @@ const URLS: [&str; 4] = [
     "brokerServiceUrl",
     "brokerServiceUrlTls",
 ];
-/// The longest URL of the new cluster, bytes. A longer one is refused.
+/// Maximum length of a target cluster URL, in bytes. Longer URLs are rejected.
 const URL_MAX: usize = 2048;
 
 pub(super) fn routes() -> Routes {

@@ -39,7 +39,7 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// The defaults of the policies document.
+/// Returns the default values of a namespace's policies document.
 fn defaults(cluster: &str) -> Document {
     let defaults = json!({
         "replication_clusters": [cluster],

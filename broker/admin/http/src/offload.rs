@@ -1,6 +1,8 @@
-//! `.../{topic}/offload`: has a topic's closed ledgers offloaded, and reports what has become of that.
+//! `.../{topic}/offload`: triggers offloading of a topic's closed ledgers, and reports the offload
+//! status.
 //!
-//! In a cluster every message is in the bucket from its receipt on. So there is nothing to do, and that has succeeded.
+//! In a cluster, every message is in the bucket from the time of its receipt. Offloading therefore
+//! has nothing to do, and always reports success.
 
 use crate::body::{self, RequestBody};
 use crate::routes::Operation::MaintainTopic;
@@ -45,7 +47,7 @@ async fn start(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResu
     topics::change(&api, &target, || TopicRequest::Offload(before)).await
 }
 
-/// The status of the topic, or of each of its partitions.
+/// Returns the offload status of the topic, or of each of its partitions.
 async fn statuses(
     api: &ApiState,
     target: &TopicTarget,
@@ -58,7 +60,7 @@ async fn statuses(
                 all.push(OffloadStatus::Succeeded(Position::LATEST))
             }
             Answer::Offload(status) => all.push(status),
-            // Partitions are created by their first client.
+            // Skip a missing partition: partitions are created by their first client.
             Answer::NoTopic if target.partitions.is_some() => {}
             other => return Err(target.error(other)),
         }
@@ -66,7 +68,8 @@ async fn statuses(
     Ok(all)
 }
 
-/// A partitioned topic has the status of the partition that is furthest from success.
+/// Returns a topic's offload status. For a partitioned topic, returns the status of the partition
+/// furthest from success.
 async fn status(api: ApiState, target: TopicTarget) -> ApiResult {
     check_persistent(&target)?;
     let all = statuses(&api, &target).await?;

@@ -6,7 +6,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use std::collections::HashMap;
 use std::convert::Infallible;
 
-/// Query parameters by name. If a name is repeated, its first value counts.
+/// Query parameters by name. If a name is repeated, the first value is used.
 #[derive(Debug, Default)]
 pub(super) struct Params(HashMap<String, String>);
 
@@ -24,13 +24,13 @@ impl Params {
         self.0.get(name).map(String::as_str)
     }
 
-    /// A parameter that is not one of these.
+    /// Returns the name of a parameter that is not in `known`, if there is one.
     pub(super) fn other_than(&self, known: &[&str]) -> Option<&str> {
         let mut names = self.0.keys().map(String::as_str);
         names.find(|name| !known.contains(name))
     }
 
-    /// A boolean; as in Pulsar, anything but `true` is false.
+    /// Returns a boolean parameter. As in Pulsar, any value other than `true` is false.
     pub(super) fn flag(&self, name: &str) -> bool {
         self.flag_or(name, false)
     }
@@ -62,7 +62,7 @@ pub(super) fn unescape(text: &str, form: bool) -> Vec<u8> {
     }
 }
 
-/// Form-encodes a text.
+/// Form-encodes a string.
 pub(super) fn encode(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC
         .remove(b' ')

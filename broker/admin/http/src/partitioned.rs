@@ -32,7 +32,7 @@ pub(super) fn routes(base: &str) -> Routes {
         .route("/createMissedPartitions", post(ManageTopics, create_missed))
 }
 
-/// Refuses an `autoTopicCreation` policy with more partitions than the broker allows.
+/// Rejects an `autoTopicCreation` policy with more partitions than the broker allows.
 pub(super) fn check_default_partitions(
     api: &ApiState,
     policy: Option<&Value>,
@@ -44,7 +44,7 @@ pub(super) fn check_default_partitions(
     }
 }
 
-/// The metadata in the form of the API.
+/// Converts partitioned topic metadata to the admin API's JSON.
 pub(super) fn metadata_json(stored: &Partitions) -> Value {
     let mut metadata = Map::new();
     metadata.insert("partitions".into(), stored.topic.count.into());
@@ -56,7 +56,8 @@ pub(super) fn metadata_json(stored: &Partitions) -> Value {
     Value::Object(metadata)
 }
 
-/// The partitioned metadata of the coordinators' topic, which is in no store.
+/// Returns synthetic partition metadata if `name` is the transaction coordinators' topic, which has
+/// no stored metadata.
 fn of_coordinators(api: &ApiState, name: &TopicName) -> Option<Partitions> {
     is_coordinator(api, name).then(|| Partitions {
         topic: PartitionedTopic {
@@ -96,7 +97,8 @@ async fn partitions(api: ApiState, target: TopicTarget, params: Params) -> ApiRe
     Ok(response::value(&metadata_json(&created.unwrap_or(plain))))
 }
 
-/// The requested topic: a count, or with a special content type a count and properties.
+/// Parses the body of a creation request: a partition count or, with a special content type, a
+/// count and properties.
 fn wanted(body: &RequestBody) -> Result<PartitionedTopic, ApiError> {
     const METADATA: &str = "application/vnd.partitioned-topic-metadata+json";
     let kind = body.content_type().unwrap_or_default();
@@ -114,7 +116,7 @@ fn wanted(body: &RequestBody) -> Result<PartitionedTopic, ApiError> {
     }
     let count = body::integer(body, "the number of partitions")?;
     Ok(PartitionedTopic {
-        // Negative counts are refused like 0.
+        // Map a negative count to 0, so that it is rejected with the same error.
         count: u32::try_from(count).unwrap_or(0),
         properties,
         unfinished: false,

@@ -5,7 +5,7 @@
 
 use crate::params::{decode, encode, unescape};
 
-/// How often a name is encoded.
+/// The number of times that a name in a path is encoded.
 #[derive(Clone, Copy, Debug)]
 enum Encoded {
     /// Form-encoded.
@@ -14,7 +14,8 @@ enum Encoded {
     Twice,
 }
 
-/// The indexes of the path segments that are names.
+/// Returns the indexes of the path segments that are topic or subscription names, each with its
+/// encoding.
 fn names(segments: &[&str]) -> Vec<(usize, Encoded)> {
     match segments {
         [
@@ -41,7 +42,8 @@ fn names(segments: &[&str]) -> Vec<(usize, Encoded)> {
     }
 }
 
-/// The path with every name percent-encoded exactly once. `None` if a name is not UTF-8.
+/// Returns the path with every name percent-encoded exactly once, or `None` if a name is not valid
+/// UTF-8.
 pub(super) fn plain(path: &str) -> Option<String> {
     let mut segments: Vec<&str> = path.split('/').collect();
     let names = names(&segments);
@@ -69,7 +71,8 @@ mod tests {
     use super::*;
     use crate::pulsar_paths;
 
-    /// What Apache Pulsar 5.0.1 understands: a segment, the topic and the subscription that it names.
+    /// How Apache Pulsar 5.0.1 decodes a path segment: the segment, its value as a topic name, and
+    /// its value as a subscription name.
     const UNDERSTOOD: [(&str, &str, &str); 26] = [
         ("orders", "orders", "orders"),
         ("a+b", "a b", "a b"),
@@ -87,7 +90,8 @@ mod tests {
         ("50%2525", "50%25", "50%"),
         ("%C3%BC", "ü", "ü"),
         ("%25C3%25BC", "%C3%BC", "ü"),
-        // Pulsar replaces any such byte by U+FFFD alone; here two different bytes give two names.
+        // Pulsar replaces any invalid UTF-8 byte with just U+FFFD. Vela appends the byte's hex
+        // digits, so different bytes give different names.
         ("%25FF", "%FF", "\u{fffd}FF"),
         ("a%3Fb%23c", "a?b#c", "a?b#c"),
         ("a%253Fb%2523c", "a%3Fb%23c", "a?b#c"),
@@ -100,7 +104,7 @@ mod tests {
         ("a*b~c", "a*b~c", "a*b~c"),
     ];
 
-    /// The name that a handler receives.
+    /// Returns the decoded name that a handler receives for path segment `index`.
     fn seen(path: &str, index: usize) -> String {
         let path = plain(path).unwrap();
         let segment = path.split('/').nth(index).unwrap();
@@ -116,7 +120,7 @@ mod tests {
         }
     }
 
-    /// Pulsar answers 500.
+    /// Pulsar responds with 500 to these names.
     #[test]
     fn a_subscription_that_was_encoded_once_is_understood() {
         for (segment, name) in [("50%25", "50%"), ("a%25b", "a%b"), ("a%25zz", "a%zz")] {
@@ -130,7 +134,8 @@ mod tests {
         assert_eq!(plain("/admin/v2/persistent/t/n/x/subscription/%FF"), None);
     }
 
-    /// Every path of Pulsar's API that names a topic that Vela has.
+    /// Checks the name decoding of every Pulsar API path that names a kind of topic that Vela
+    /// supports.
     #[test]
     fn every_route_reads_names_so() {
         let mut checked = 0;

@@ -25,7 +25,8 @@ use vela_engine::authorization::permissions::{
 use vela_engine::name::TopicName;
 use vela_metadata::{Document, Table};
 
-/// Entries of one request for several topics; more are refused with 413. Other changes wait while it is stored.
+/// Maximum number of permission entries in one multi-topic request. Larger requests get 413,
+/// because other changes are blocked while the request is stored.
 const BATCH_MAX: usize = 1000;
 const ACTIONS: [&str; 6] = [
     "produce",
@@ -85,7 +86,7 @@ fn distinct(actions: impl Iterator<Item = Value>) -> Value {
         .collect()
 }
 
-/// Actions as they are stored. An unknown one becomes `null`, as in Pulsar.
+/// Parses a list of actions into their stored form. As in Pulsar, an unknown action becomes `null`.
 fn actions(given: Given<'_>) -> Result<Value, ApiError> {
     let known = |action: String| Value::from(ACTIONS.contains(&action.as_str()).then_some(action));
     Ok(distinct(
@@ -93,7 +94,8 @@ fn actions(given: Given<'_>) -> Result<Value, ApiError> {
     ))
 }
 
-/// 200 with the policies of a namespace. The API shows the permissions of its topics in `auth_policies`.
+/// Returns 200 with a namespace's policies, including its topics' permissions, which the API shows
+/// under `auth_policies`.
 pub(super) async fn show_with_permissions(
     api: &ApiState,
     namespace: &str,
@@ -183,8 +185,8 @@ async fn revoke_subscription(
     no_content(change_permissions(&api, &actor, &full, SUBSCRIPTION_ROLES, change).await)
 }
 
-/// All permissions that apply to the topic, including the namespace's. With `onlyOwn`, which is for the web page,
-/// those that were granted on exactly this name.
+/// Returns all permissions that apply to a topic, including the namespace's. With `onlyOwn`, which
+/// the web UI uses, returns only the permissions granted on exactly this topic name.
 async fn show_topic(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
     let name = &target.name;
     let mut own = topic_document(&api, name).await?;
@@ -226,7 +228,7 @@ async fn revoke_topic(api: ApiState, actor: Actor, target: TopicTarget) -> ApiRe
     no_content(set_on_topic(&api, &actor, &target.name, target.part("role"), None).await)
 }
 
-/// Reads `[{"topic":...,"role":...,"actions":[...]}]` into actions by role, by topic.
+/// Parses `[{"topic":...,"role":...,"actions":[...]}]` into a map from topic to actions by role.
 fn read_batch(body: Given<'_>) -> Result<BTreeMap<TopicName, Document>, ApiError> {
     let wrong =
         || response::malformed("the body must be a list of objects with topic, role and actions");
@@ -249,7 +251,8 @@ fn read_batch(body: Given<'_>) -> Result<BTreeMap<TopicName, Document>, ApiError
     Ok(by_topic)
 }
 
-/// Grants or revokes on several topics of one namespace. Nothing is changed unless all of them pass the checks.
+/// Grants or revokes permissions on several topics of one namespace. Nothing is changed unless all
+/// topics pass the checks.
 async fn batch(api: ApiState, actor: Actor, body: RequestBody, grants: bool) -> ApiResult {
     let by_topic = read_batch(body.json()?)?;
     for topic in by_topic.keys() {

@@ -1,5 +1,5 @@
-//! The common pools of the web port, of places or of bytes. Each owner waits in a queue of its own, and cannot take
-//! the part that others need.
+//! The HTTP server's shared pools of permits or bytes. Each owner (a tenant or role) waits in its
+//! own queue, and cannot take the capacity reserved for other owners.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -9,21 +9,25 @@ use vela_control::ControlError;
 use vela_control::host::MemoryLease;
 use vela_limiter::{Account, Charge, Kind, Owner, Shares};
 
-/// A pool of bytes is this fraction of the account's working size, and a quarter more for owners that hold little.
+/// A memory pool's size is the account's working size divided by this number, plus a quarter
+/// reserved for owners that use little.
 const MEMORY_DIVISOR: u64 = 8;
-/// The size of such a pool on a large machine.
+/// Maximum size of a memory pool, in bytes.
 const MEMORY_MAX: u64 = 256 << 20;
-/// Seconds that a request waits for a pool of bytes. Then only the account decides: the request goes on, or gets 503.
+/// Seconds that a request waits for a memory pool. After that, only the broker's memory account
+/// decides whether the request continues or gets 503.
 const PATIENCE_SECONDS: u64 = 5;
-/// A request that needs no more bytes than this neither waits nor is refused. The number of connections bounds the sum.
+/// A request that needs at most this many bytes never waits and is never rejected. The connection
+/// limit bounds the total.
 const SMALL_BYTES: u64 = 16 << 10;
-/// Bytes that a pool gives out even if the account is full, so that diagnoses and deletions go on.
+/// Bytes that a pool grants even when broker memory is full, so that diagnoses and deletions keep
+/// working.
 const FLOOR_BYTES: u64 = 2 << 20;
 
-/// Whoever holds the lock is the first of an owner's queue.
+/// One owner's wait queue. The task that holds the mutex is at the head of the queue.
 type Queue = tokio::sync::Mutex<()>;
 
-/// A handle to a pool of places.
+/// A handle to a pool of permits that is shared fairly between owners.
 #[derive(Clone)]
 pub(super) struct Pool(Arc<Shared>);
 
@@ -38,7 +42,7 @@ struct State {
     queues: BTreeMap<Owner, Weak<Queue>>,
 }
 
-/// Places that are taken until this is dropped.
+/// Permits taken from a pool, which are returned when this value is dropped.
 pub(super) struct Permit {
     pool: Pool,
     owner: Owner,
@@ -46,12 +50,14 @@ pub(super) struct Permit {
 }
 
 impl Pool {
-    /// `common` places for anybody, and a quarter more for owners that hold few.
+    /// Creates a pool with `common` permits for any owner, plus a quarter reserved for owners that
+    /// hold few permits.
     pub(super) fn new(common: u64) -> Self {
         Self::of(common, common.div_ceil(4))
     }
 
-    /// `total` places, of which an eighth is for owners that hold few.
+    /// Creates a pool with `total` permits, of which an eighth is reserved for owners that hold few
+    /// permits.
     pub(super) fn within(total: u64) -> Self {
         Self::of(total - total / 8, total / 8)
     }
@@ -77,13 +83,13 @@ impl Pool {
         }
     }
 
-    /// A place, if the owner can have one now.
+    /// Takes a permit if the owner can get one without waiting.
     pub(super) fn try_take(&self, owner: Owner) -> Option<Permit> {
         let mut permit = self.empty(owner);
         permit.try_grow_to(1).then_some(permit)
     }
 
-    /// Waits for a place.
+    /// Waits for a permit.
     pub(super) async fn take(&self, owner: Owner) -> Permit {
         self.take_many(owner, 1).await
     }
@@ -119,7 +125,8 @@ impl Pool {
 }
 
 impl Permit {
-    /// Does not overtake the requests of the owner that wait.
+    /// Tries to grow to `amount` permits. An empty permit does not jump ahead of the same owner's
+    /// waiting requests.
     fn try_grow_to(&mut self, amount: u64) -> bool {
         let waiting = self
             .pool
@@ -130,7 +137,8 @@ impl Permit {
         (waiting == 0 || self.amount > 0) && self.take_up_to(amount)
     }
 
-    /// An amount above the pool's size takes the whole common part.
+    /// Tries to grow to `amount` permits, ignoring the queue. An amount above the pool's size takes
+    /// all of the pool's unreserved permits.
     fn take_up_to(&mut self, amount: u64) -> bool {
         let more = amount.min(self.pool.0.common).saturating_sub(self.amount);
         let is_taken = more == 0 || self.pool.state().shares.try_take(&self.owner, more);
@@ -158,16 +166,19 @@ impl Drop for Permit {
     }
 }
 
-/// A pool of bytes that are charged to the account. The pool only slows requests; refusals are the account's.
+/// A pool of bytes that are also charged to the broker's memory account. The pool only delays
+/// requests. Only the account rejects them.
 #[derive(Clone)]
 pub(super) struct MemoryPool {
     pool: Pool,
     account: Account,
 }
 
-/// Bytes that are in use until this is dropped. Those that the pool had no room for are only charged.
+/// A memory reservation, released when this value is dropped. Bytes beyond the pool's capacity are
+/// charged only to the account.
 pub(super) struct Lease {
-    // Ends first, so that whoever the permit wakes finds the room in the account too.
+    // Declared first so that it is dropped first: a task woken by the released permit must also
+    // find the memory free in the account.
     charge: Charge,
     permit: Permit,
     account: Account,
@@ -181,12 +192,12 @@ impl MemoryPool {
         }
     }
 
-    /// The bytes that one owner can have without waiting.
+    /// Returns the number of bytes that one owner can reserve without waiting.
     pub(super) fn size(&self) -> u64 {
         self.pool.0.common
     }
 
-    /// A lease of no bytes.
+    /// Returns an empty reservation.
     pub(super) fn empty(&self, owner: Owner) -> Lease {
         Lease {
             charge: self.account.charge(Kind::Web, owner, 0),
@@ -195,17 +206,17 @@ impl MemoryPool {
         }
     }
 
-    /// [Waits](Self::wait) for room, and charges the bytes.
+    /// [Waits](Self::wait) for pool capacity, then charges the bytes.
     ///
     /// # Errors
-    /// If the broker does not have the memory.
+    /// Fails if the broker does not have enough memory.
     pub(super) async fn reserve(&self, owner: Owner, bytes: u64) -> Result<Lease, ControlError> {
         let mut lease = self.wait(owner, bytes).await;
         lease.grow_to(bytes)?;
         Ok(lease)
     }
 
-    /// Waits for room in the pool, for [`PATIENCE_SECONDS`] at most. Nothing is charged yet.
+    /// Waits up to [`PATIENCE_SECONDS`] for pool capacity. Nothing is charged to the account yet.
     pub(super) async fn wait(&self, owner: Owner, bytes: u64) -> Lease {
         let mut lease = self.empty(owner);
         let patience = Duration::from_secs(PATIENCE_SECONDS);
@@ -220,15 +231,15 @@ impl MemoryPool {
 }
 
 impl Lease {
-    /// Grows only if both the pool and the account have room now.
+    /// Grows the reservation only if both the pool and the account have capacity now.
     pub(super) fn try_grow_to(&mut self, bytes: u64) -> bool {
         (bytes <= SMALL_BYTES || self.permit.try_grow_to(bytes)) && self.grow_to(bytes).is_ok()
     }
 
-    /// Grows without waiting, beyond the pool if need be.
+    /// Grows the reservation without waiting, beyond the pool's capacity if necessary.
     ///
     /// # Errors
-    /// If the broker does not have the memory.
+    /// Fails if the broker does not have enough memory.
     pub(super) fn grow_to(&mut self, bytes: u64) -> Result<(), ControlError> {
         let more = bytes.saturating_sub(self.charge.bytes());
         if more == 0 {
@@ -244,7 +255,8 @@ impl Lease {
         Ok(())
     }
 
-    /// Sets the size, which is never refused: for less than was reserved, or for what cannot be given up.
+    /// Sets the reservation's size without any limit check. Used to shrink it, or to account for
+    /// memory that cannot be given up.
     pub(super) fn set(&mut self, bytes: u64) {
         self.charge.set(bytes);
         self.permit.shrink_to(bytes);

@@ -1,4 +1,4 @@
-//! Resource groups: the rates that namespaces share.
+//! The routes for resource groups: rate limits that several namespaces share.
 
 use crate::body::{RequestBody, object};
 use crate::given::Given;
@@ -13,7 +13,7 @@ use vela_control::resource_groups::{self, GROUP, NO_GROUP};
 use vela_control::store::document;
 use vela_metadata::{Table, policy};
 
-/// A numeric field of a body: its name, and its bits.
+/// An integer field of a request body: its name and its width in bits.
 type NumberField = (&'static str, u32);
 const RESOURCE_GROUP_RATES: [NumberField; 4] = [
     ("publishRateInMsgs", 32),
@@ -40,7 +40,7 @@ pub(super) fn routes() -> Routes {
     of_namespace.merge(of_groups)
 }
 
-/// `None` for `null`.
+/// Parses an integer field of the given width. Returns `None` for `null`.
 fn number(value: Given<'_>, (name, bits): NumberField) -> Result<Option<i64>, ApiError> {
     let text = || format!("{name} must be a {bits}-bit integer, not {value}");
     let number = value
@@ -77,7 +77,8 @@ async fn group(api: ApiState, Path(group): Path<String>) -> ApiResult {
     Ok(response::value(&Value::Object(stored)))
 }
 
-/// Creates or updates a group. An absent rate keeps its value, and in a new group is -1: no limit.
+/// Creates or updates a resource group. An omitted rate keeps its value, or is -1 (unlimited) in a
+/// new group.
 async fn set_group(api: ApiState, Path(group): Path<String>, body: RequestBody) -> ApiResult {
     if !is_name(&group) {
         return Err(failed("Invalid resource group name"));

@@ -1,4 +1,4 @@
-//! The publish time of an entry, where an answer can do without it.
+//! Best-effort lookup of an entry's publish time, for responses in which the time is optional.
 
 use std::time::Duration;
 use tokio::time::Instant;
@@ -7,11 +7,12 @@ use vela_control::cores::CoreClient;
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// How long a response waits for entries that it can do without.
+/// Time that a response waits for entries that are optional.
 pub(super) const OPTIONAL_READ: Duration = Duration::from_secs(2);
 
-/// The publish time of the entry that `request` names, in milliseconds since the Unix epoch. `None` if the entry is
-/// deleted or cannot be read by the deadline: statistics and diagnoses must be served while the disk is slow.
+/// Returns the publish time of the entry that `request` selects, in milliseconds since the Unix
+/// epoch. Returns `None` if the entry is deleted or cannot be read by the deadline, because stats
+/// and diagnoses must be served even when the disk is slow.
 pub(super) async fn publish_time(
     cores: &CoreClient,
     name: &TopicName,

@@ -1,9 +1,10 @@
-//! The paths of Apache Pulsar's admin API. Those that Vela does not serve answer 501 rather than 404.
+//! The paths of Apache Pulsar's admin API. A Pulsar path that Vela does not implement returns 501
+//! rather than 404.
 
 use axum::http::Method;
 use std::sync::LazyLock;
 
-/// A path in segments; a segment in braces matches anything.
+/// A Pulsar API path split into segments, with its methods. A segment in braces matches anything.
 struct PathPattern {
     segments: Vec<&'static str>,
     methods: Vec<&'static str>,
@@ -29,7 +30,7 @@ impl PathPattern {
     }
 }
 
-/// Whether Pulsar's API has this method on this path.
+/// Returns whether Pulsar's API supports this method on this path.
 pub(super) fn knows(method: &Method, path: &str) -> bool {
     let method = if *method == Method::HEAD {
         "GET"
@@ -42,7 +43,7 @@ pub(super) fn knows(method: &Method, path: &str) -> bool {
         .any(|known| known.methods.contains(&method) && known.matches(&path))
 }
 
-/// The methods that Pulsar's API has on a path; `None` if it has no such path.
+/// Returns the methods that Pulsar's API supports on a path, or `None` if the API has no such path.
 pub(super) fn methods(path: &str) -> Option<String> {
     let path: Vec<&str> = path.split('/').collect();
     let known = PATHS.iter().filter(|known| known.matches(&path));

@@ -1,4 +1,5 @@
-//! The answers of topics that grow with their subscriptions and clients, and the memory that those hold.
+//! Fetches topic responses whose size grows with the number of subscriptions and clients, such as
+//! stats, and accounts for their memory.
 
 use crate::ApiState;
 use crate::pool::Lease;
@@ -8,15 +9,16 @@ use vela_control::ControlError;
 use vela_engine::admin::{Answer, ConsumerStats, InternalStats, TopicRequest, TopicStats};
 use vela_engine::name::TopicName;
 
-/// Requests of one call that are under way at once.
+/// Maximum number of concurrent requests to cores per call.
 const AT_ONCE: usize = 64;
-/// About what the address and the version of a client take, with their place in a map.
+/// Approximate memory of a client's address and version, including their map entry.
 const PEER_BYTES: usize = 192;
 
-/// The answers of each topic to each request, in that order. They are charged until the lease is dropped.
+/// Sends each request to each topic, and returns the responses ordered by topic and then by
+/// request. The responses stay charged until the returned lease is dropped.
 ///
-/// Their size is known only when they have come. If there is no room for it, they are dropped, so that the call waits
-/// without their memory, and are asked for again.
+/// The responses' size is known only after they arrive. If there is no memory for them, they are
+/// dropped, so that the call holds no memory while it waits, and are then requested again.
 pub(super) async fn ask(
     api: &ApiState,
     names: &[TopicName],
@@ -46,7 +48,7 @@ pub(super) async fn ask(
     }
 }
 
-/// The same for one request.
+/// Like [`ask`], for one request to one topic.
 pub(super) async fn ask_one(
     api: &ApiState,
     name: &TopicName,
@@ -57,7 +59,7 @@ pub(super) async fn ask_one(
     Ok((answers.pop().unwrap_or_else(missing), lease))
 }
 
-/// The answers as they come, each with its number.
+/// Returns a stream of the responses in arrival order, each with its request's index.
 fn answers<'a>(
     api: &'a ApiState,
     names: &'a [TopicName],
@@ -84,7 +86,7 @@ fn size(answer: &Answer) -> usize {
         }
 }
 
-/// An entry of a map, whose nodes may be half empty.
+/// Estimates the memory of one map entry, assuming that the map's nodes may be half empty.
 fn entry<T>(name: &str, _: &T) -> usize {
     name.len() + 2 * size_of::<(String, T)>()
 }
@@ -107,7 +109,7 @@ fn consumer_size(stats: &ConsumerStats) -> usize {
         + size_of_val(&*stats.draining)
 }
 
-/// About what statistics take in memory, in bytes.
+/// Returns the approximate memory size of a topic's stats, in bytes.
 pub(super) fn stats_size(stats: &TopicStats) -> usize {
     let publishers = stats
         .publishers

@@ -1,4 +1,5 @@
-//! Responses in the forms of Apache Pulsar's web service: JSON, `{"reason":...}`, or a status that gets an error page.
+//! Builds responses in the formats of Apache Pulsar's web service: JSON, `{"reason":...}`, or a
+//! bare status that gets an error page.
 
 use axum::Extension;
 use axum::http::{HeaderValue, StatusCode, header};
@@ -16,7 +17,7 @@ impl ApiError {
         self.0.status()
     }
 
-    /// The status and the body, for the log.
+    /// Returns the status and the body as text, for logging.
     pub(super) async fn into_text(self) -> String {
         let status = self.status();
         let body = axum::body::to_bytes(self.0.into_body(), usize::MAX).await;
@@ -41,13 +42,13 @@ impl IntoResponse for ApiError {
 
 pub(super) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// `{"reason":"..."}` with an error status.
+/// Returns an error response with the body `{"reason":"..."}`.
 pub(super) fn reason(status: StatusCode, reason: &str) -> Response {
     let text = json!({ "reason": reason }).to_string();
     (status, [(header::CONTENT_TYPE, JSON)], text).into_response()
 }
 
-/// 500 in the form that Pulsar's clients expect.
+/// Returns 500 in the format that Pulsar's clients expect.
 pub(super) fn internal(message: &str) -> Response {
     reason(
         StatusCode::INTERNAL_SERVER_ERROR,
@@ -57,7 +58,7 @@ pub(super) fn internal(message: &str) -> Response {
     )
 }
 
-/// 200 with a JSON value. As in Pulsar, `null` is an empty body without a content type.
+/// Returns 200 with a JSON value. As in Pulsar, `null` gives an empty body without a content type.
 pub(super) fn value(value: &Value) -> Response {
     if value.is_null() {
         return StatusCode::OK.into_response();
@@ -65,18 +66,18 @@ pub(super) fn value(value: &Value) -> Response {
     text(value.to_string())
 }
 
-/// 200 with the JSON of a type.
+/// Returns 200 with `value` serialized as JSON.
 pub(super) fn json(value: &impl serde::Serialize) -> Result<Response, ApiError> {
     let json = serde_json::to_string(value).map_err(|error| internal(&error.to_string()))?;
     Ok(text(json))
 }
 
-/// 200 with plain text, which Pulsar nevertheless labels as JSON.
+/// Returns 200 with plain text. As in Pulsar, the content type is nevertheless JSON.
 pub(super) fn text(text: String) -> Response {
     ([(header::CONTENT_TYPE, JSON)], text).into_response()
 }
 
-/// 200 with the text of a JSON string; without a body for anything else.
+/// Returns 200 with the unquoted text of a JSON string, or with no body for any other value.
 pub(super) fn text_of(value: Option<&Value>) -> Response {
     match value {
         Some(Value::String(string)) => text(string.clone()),
@@ -84,65 +85,65 @@ pub(super) fn text_of(value: Option<&Value>) -> Response {
     }
 }
 
-/// 400 that says what is wrong with a body.
+/// Returns 400 with a message that describes the problem with the request body.
 pub(super) fn malformed(message: &str) -> Response {
     (StatusCode::BAD_REQUEST, message.to_owned()).into_response()
 }
 
-/// 412 with a reason.
+/// Returns a 412 error with a reason.
 pub(super) fn failed(text: &str) -> ApiError {
     reason(StatusCode::PRECONDITION_FAILED, text).into()
 }
 
-/// Whether Pulsar allows this name for a tenant, namespace, cluster or resource group.
+/// Returns whether Pulsar allows this name for a tenant, namespace, cluster or resource group.
 pub(super) fn is_name(name: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_=:.".contains(c);
     !name.is_empty() && name.len() <= 1024 && name.chars().all(allowed)
 }
 
-/// An error without a reason, to which the middleware adds an error page.
+/// Returns an error status without a body. The middleware adds an error page.
 pub(super) fn bare(status: StatusCode) -> Response {
     status.into_response()
 }
 
-/// The message of an error page, as an extension of the response.
+/// Response extension that holds the message for the error page.
 #[derive(Clone)]
 pub(super) struct PageMessage(pub(super) String);
 
-/// An error that gets an error page with this message.
+/// Returns an error status for which the middleware adds an error page with `message`.
 pub(super) fn page_of(status: StatusCode, message: &str) -> Response {
     (status, Extension(PageMessage(message.to_owned()))).into_response()
 }
 
-/// 404 with a reason.
+/// Returns a 404 error with a reason.
 pub(super) fn not_found(text: &str) -> ApiError {
     reason(StatusCode::NOT_FOUND, text).into()
 }
 
-/// 405 with a reason.
+/// Returns a 405 error with a reason.
 pub(super) fn not_allowed(text: &str) -> ApiError {
     reason(StatusCode::METHOD_NOT_ALLOWED, text).into()
 }
 
-/// 409 with a reason.
+/// Returns a 409 error with a reason.
 pub(super) fn conflict(text: &str) -> ApiError {
     reason(StatusCode::CONFLICT, text).into()
 }
 
-/// 400 with a reason.
+/// Returns a 400 error with a reason.
 pub(super) fn invalid(text: &str) -> ApiError {
     reason(StatusCode::BAD_REQUEST, text).into()
 }
 
-/// 503 with a reason.
+/// Returns a 503 error with a reason.
 pub(super) fn unavailable(text: &str) -> ApiError {
     reason(StatusCode::SERVICE_UNAVAILABLE, text).into()
 }
 
-/// Bytes of an error response that are read for its reason.
+/// Maximum number of bytes read from an error response to extract its reason.
 const REASON_MAX: usize = 64 << 10;
 
-/// The status of an error, and its text.
+/// Returns an error's status and reason text.
 pub(crate) async fn status_and_text(error: ApiError) -> (StatusCode, String) {
     let (head, body) = error.into_response().into_parts();
     let body = axum::body::to_bytes(body, REASON_MAX)
@@ -156,7 +157,8 @@ pub(crate) async fn status_and_text(error: ApiError) -> (StatusCode, String) {
     )
 }
 
-/// The kinds of errors and their statuses. Of two with one status, another broker sees the first.
+/// Maps control plane error kinds to HTTP statuses. If two kinds share a status, a calling broker
+/// decodes that status as the first kind.
 const STATUSES: [(ErrorKind, StatusCode); 14] = [
     (
         ErrorKind::Refused(Refusal::Invalid),
@@ -207,27 +209,27 @@ impl From<CallError> for ApiError {
     }
 }
 
-/// What the status of another broker's answer stands for.
+/// Converts the status of another broker's response back to an error kind.
 pub(super) fn error_kind(status: StatusCode) -> ErrorKind {
     let found = STATUSES.iter().find(|(_, known)| *known == status);
     found.map_or(ErrorKind::Failed, |(kind, _)| *kind)
 }
 
-/// 204 for a call that has succeeded.
+/// Returns 204 if the call succeeded, or else its error.
 pub(super) fn no_content(outcome: Result<(), impl Into<ApiError>>) -> Result<Response, ApiError> {
     outcome
         .map(|()| StatusCode::NO_CONTENT.into_response())
         .map_err(Into::into)
 }
 
-/// 200 without a body for one.
+/// Returns 200 without a body if the call succeeded, or else its error.
 pub(super) fn ok(outcome: Result<(), impl Into<ApiError>>) -> Result<Response, ApiError> {
     outcome
         .map(|()| StatusCode::OK.into_response())
         .map_err(Into::into)
 }
 
-/// 500 for a core's answer that does not fit its request.
+/// Returns 500 for a core's response that does not match its request.
 pub(super) fn unexpected(answer: &Answer) -> ApiError {
     vela_control::error::unexpected(answer).into()
 }

@@ -1,5 +1,6 @@
-//! Routes that state their [`Operation`]. These types mirror axum's and are the only way into the server's router,
-//! so a route without an operation does not compile.
+//! Route builders that require each route to declare the [`Operation`] to authorize. These types
+//! mirror axum's and are the only way to add routes to the server, so a route without an operation
+//! does not compile.
 
 use crate::{ApiState, admission, audit, authorization, intents, response};
 use axum::Router;
@@ -19,8 +20,8 @@ const LIST: &str = "/admin/v2/brokers/routes";
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
-/// A handler whose type is erased. axum's services and layers are generic over the handler, and would otherwise be
-/// compiled once for each route.
+/// A type-erased handler. axum's services and layers are generic over the handler, and would
+/// otherwise be compiled once per route.
 #[derive(Clone)]
 struct BoxedHandler(Arc<dyn Fn(Request, ApiState) -> ResponseFuture + Send + Sync>);
 
@@ -43,16 +44,18 @@ impl Handler<(), ApiState> for BoxedHandler {
 struct MethodRoute {
     method: &'static str,
     operation: Operation,
-    /// Whether it is an admin call that changes something: any method but GET, unless the route says otherwise.
+    /// Whether the route is a modifying admin call. True for every method except GET, unless the
+    /// route overrides it.
     is_change: bool,
-    /// Whether it does something although it is no such call.
+    /// Whether the route has side effects even though it is not a modifying admin call.
     has_effect: bool,
     is_streamed: bool,
     handler: MethodRouter<ApiState>,
 }
 
 impl MethodRoute {
-    /// Whether it is open to `readOnlyRoles`. The code of functions is not.
+    /// Returns whether `readOnlyRoles` may use the route. Routes that expose function code are
+    /// excluded.
     fn only_looks(&self) -> bool {
         use Operation::{
             CallFunctionsWorker, ManagePackages, OpenConsumerSocket, OpenMultiTopicSocket,
@@ -69,7 +72,7 @@ impl MethodRoute {
     }
 }
 
-/// The methods of one path.
+/// The handlers of one path, by HTTP method.
 pub(super) struct Methods(Vec<MethodRoute>);
 
 macro_rules! methods {
@@ -99,27 +102,28 @@ macro_rules! methods {
 methods!(get "GET", put "PUT", post "POST", delete "DELETE");
 
 impl Methods {
-    /// Declares that these methods change nothing, and take a body only to ask a question.
+    /// Marks these methods as read-only: they take a body only to describe a query.
     pub(super) fn read_only(mut self) -> Self {
         self.0.iter_mut().for_each(|route| route.is_change = false);
         self
     }
 
-    /// Declares that a GET changes something, as it does in Pulsar.
+    /// Marks a GET as having side effects, as it does in Pulsar.
     pub(super) fn with_effect(mut self) -> Self {
         self.0.iter_mut().for_each(|route| route.has_effect = true);
         self
     }
 
-    /// Declares that these methods read an [`admission::Unread`] body piece by piece, and charge what they keep of it.
+    /// Marks these methods as streaming: they read an [`admission::Unread`] body in chunks, and do
+    /// their own memory accounting.
     pub(super) fn streamed(mut self) -> Self {
         self.0.iter_mut().for_each(|route| route.is_streamed = true);
         self
     }
 }
 
-/// Paths and their methods. The parameters `{tenant}`, `{namespace}`, `{topic}` and `{subscription}` name the
-/// resource on which the operation is authorized.
+/// A set of paths with their handlers. The path parameters `{tenant}`, `{namespace}`, `{topic}` and
+/// `{subscription}` name the resource on which the operation is authorized.
 pub(super) struct Routes {
     prefix: String,
     paths: Vec<(String, Methods)>,
@@ -130,7 +134,7 @@ impl Routes {
         Self::under("")
     }
 
-    /// Routes whose paths are relative to `prefix`.
+    /// Creates an empty set of routes whose paths are relative to `prefix`.
     pub(super) fn under(prefix: &str) -> Self {
         Self {
             prefix: prefix.to_owned(),
@@ -143,14 +147,14 @@ impl Routes {
         self
     }
 
-    /// Adds routes with the prefix that they already have.
+    /// Adds another set of routes, which keep their own prefix.
     pub(super) fn merge(mut self, other: Self) -> Self {
         self.paths.extend(other.paths);
         self
     }
 
-    /// A router in which no handler or extractor runs before its operation is authorized, and no change before it is
-    /// logged.
+    /// Builds the axum router. No handler or extractor runs before its operation is authorized, and
+    /// no change is made before it is logged.
     pub(super) fn into_router(self, api: &ApiState) -> Router<ApiState> {
         let list: Arc<str> = self.describe().to_string().into();
         let show = move || async move { response::text(list.to_string()) };

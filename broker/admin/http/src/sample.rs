@@ -1,4 +1,4 @@
-//! What the runtime reports about itself for metrics, health checks and the overview.
+//! The runtime's state snapshots, used for metrics, health checks and the web UI's overview.
 
 use crate::{DiskSample, TurnSample, WriteSample};
 use vela_engine::EngineStats;
@@ -9,86 +9,87 @@ use vela_security::unauthenticated::UnauthenticatedCounts;
 /// The metrics of one core.
 #[derive(Debug, Clone, Default)]
 pub struct CoreSample {
-    /// Turns of the core's loop since the start.
+    /// Number of event loop iterations (turns) since startup.
     pub turns: u64,
-    /// Times the core made no turn for a second.
+    /// Number of times that the core completed no event loop iteration for a second.
     pub stalls: u64,
     /// Whether the core is stalled now.
     pub stalled: bool,
-    /// Duration and size of its turns.
+    /// Histograms of the duration and size of the core's event loop iterations.
     pub turn_sample: TurnSample,
-    /// The log writes of each of its shards.
+    /// Log write statistics for each of the core's shards.
     pub writes: Vec<(u32, WriteSample)>,
-    /// Batches that wait in its mailbox.
+    /// Number of message batches queued in the core's mailbox.
     pub mailbox_depth: u64,
-    /// Open connections.
+    /// Number of open connections.
     pub connections: u64,
-    /// The gauges and counters of its engine.
+    /// The gauges and counters of the core's engine.
     pub engine: EngineStats,
 }
 
-/// The metrics of buffer memory and its limiter.
+/// The metrics of buffer memory and of the memory limiter.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct MemorySample {
-    /// Bytes that inbound frames keep alive.
+    /// Bytes of receive buffers that are kept alive by inbound frames.
     pub retained: u64,
-    /// Whether no connection is read because of the retained bytes.
+    /// Whether reading from all connections is paused because too many bytes are retained.
     pub throttled: bool,
-    /// Whether connections over their fair share are not read.
+    /// Whether reading is paused for connections that exceed their fair share of memory.
     pub crowded: bool,
-    /// Whether mode `auto` is limiting now.
+    /// Whether the limiter's `auto` mode is currently enforcing a limit.
     pub active: bool,
-    /// The limit in bytes; 0: none.
+    /// The limit on retained bytes. 0 means unlimited.
     pub limit: u64,
-    /// Bytes that all buffers may take; 0: unknown.
+    /// The memory budget for all buffers, in bytes. 0 means unknown.
     pub budget: u64,
-    /// Bytes in use by holder.
+    /// Bytes in use by each category of buffer holder.
     pub holders: [(&'static str, u64); 5],
-    /// Times reading was stopped, since the start.
+    /// Number of times that reading was paused, since startup.
     pub throttles: u64,
-    /// Times reading was resumed.
+    /// Number of times that reading was resumed.
     pub clears: u64,
-    /// Times `auto` began to limit.
+    /// Number of times that `auto` mode started limiting.
     pub activations: u64,
-    /// Times `auto` stopped limiting.
+    /// Number of times that `auto` mode stopped limiting.
     pub stand_downs: u64,
-    /// Connections that are not read because of memory.
+    /// Number of connections that are currently paused because of memory.
     pub held_connections: u64,
-    /// Times a connection began to be held by memory, since the start.
+    /// Number of times that a connection was paused because of memory, since startup.
     pub holds: u64,
-    /// Times a connection was released, or closed while held.
+    /// Number of times that a paused connection was resumed or closed.
     pub releases: u64,
-    /// Connections closed because a frame made no progress.
+    /// Number of connections closed because a partially received frame made no progress.
     pub frames_stood: u64,
-    /// Times a frame began to arrive a few bytes at a time.
+    /// Number of times that a frame was detected as arriving only a few bytes at a time.
     pub trickles: u64,
-    /// Connections closed because others waited for the memory of their slow frame.
+    /// Number of connections closed because other connections were waiting for the memory held by
+    /// their slow frame.
     pub frames_evicted: u64,
-    /// Frames that did not wait for their publish rate.
+    /// Number of frames that were accepted without waiting for their publish rate limit.
     pub debts: u64,
 }
 
-/// The state of the broker at one moment.
+/// A snapshot of the broker's state.
 #[derive(Debug, Clone, Default)]
 pub struct Sample {
     /// Whether the broker accepts connections.
     pub ready: bool,
     /// The Git commit of the build; empty if unknown.
     pub commit: &'static str,
-    /// Buffer memory and its limiter.
+    /// Metrics of buffer memory and the memory limiter.
     pub memory: MemorySample,
-    /// TLS handshakes and certificates.
+    /// Counters of TLS handshakes and certificates.
     pub tls: TlsCounts,
-    /// Connections of the binary protocol that have not authenticated.
+    /// Counters of binary protocol connections that have not authenticated.
     pub unauthenticated: UnauthenticatedCounts,
-    /// The metadata store.
+    /// The status of the metadata store.
     pub metadata: MetaStatus,
-    /// The volume of the data directory, if it reports its size.
+    /// The capacity of the data directory's volume, if the volume reports it.
     pub disk: Option<DiskSample>,
-    /// The backup and offloading, if the broker has a bucket.
+    /// The status of backup and offloading, if the broker has a bucket.
     pub bucket: Option<vela_object_store::Status>,
     /// The reads, writes, jobs and threads that have made no progress for a minute.
     pub stalls: Vec<vela_system::stalls::Stall>,
-    /// All cores, by number.
+    /// The metrics of all cores, indexed by core number.
     pub cores: Vec<CoreSample>,
 }

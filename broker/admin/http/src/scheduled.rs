@@ -1,4 +1,5 @@
-//! `GET {subscription}/scheduled`: how many delayed entries fall due when, and the next ones.
+//! `GET {subscription}/scheduled`: the number of delayed entries due within each time interval, and
+//! the next entries due.
 
 use crate::params::Params;
 use crate::response::{self, ApiError};
@@ -8,13 +9,14 @@ use serde_json::{Value, json};
 use vela_engine::admin::{Answer, Scheduled, SubscriptionRequest};
 use vela_engine::name::TopicName;
 
-/// Times in `within`. More get 400.
+/// Maximum number of values in the `within` parameter. More are rejected with 400.
 const BOUNDS_MAX: usize = 32;
-/// The largest value of `next`.
+/// Maximum value of the `next` parameter.
 const NEXT_MAX: u32 = 100;
-/// Partitions that are counted together. A topic with more is asked one partition at a time.
+/// Maximum number of partitions that are counted together. A topic with more must be queried one
+/// partition at a time.
 const PARTITIONS_MAX: usize = 1024;
-/// The memory of a partition's answer at these limits.
+/// Memory reserved for one partition's response, enough for the maximum `within` and `next`.
 const ANSWER_BYTES: usize = 4 << 10;
 
 pub(super) async fn look_ahead(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
@@ -40,7 +42,7 @@ pub(super) async fn look_ahead(api: ApiState, target: TopicTarget, params: Param
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
             Answer::Scheduled(part) => parts.push((name, part)),
-            // A consumer may use only some partitions.
+            // The subscription may exist on only some partitions.
             Answer::NoTopic | Answer::NoSubscription if target.partitions.is_some() => {}
             other => return Err(target::error(name, target.part("subscription"), other)),
         }
@@ -72,7 +74,7 @@ fn earliest(parts: &[(&TopicName, Scheduled)], count: usize) -> Value {
     }))
 }
 
-/// The parameters `within`, in seconds from now, and `next`.
+/// Parses the query parameters `within` (seconds from now) and `next`.
 fn read_query(params: &Params) -> Result<(Vec<u32>, u32), ApiError> {
     let times = params.get("within").unwrap_or("60,3600,86400").split(',');
     let within: Option<Vec<u32>> = times.map(|it| it.trim().parse().ok()).collect();

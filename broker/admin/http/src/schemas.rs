@@ -1,5 +1,6 @@
-//! `/admin/v2/schemas`: the schemas of topics. They are in the metadata store, where the cores change them too. Writes
-//! are conditional, so that producers and requests with the same new schema get the same version.
+//! `/admin/v2/schemas`: topic schemas. Schemas are kept in the metadata store, where the cores also
+//! modify them. Writes are conditional, so that producers and admin requests that add the same new
+//! schema get the same version.
 
 use crate::body::{self, RequestBody};
 use crate::params::Params;
@@ -22,7 +23,7 @@ use vela_engine::schema::{
 use vela_metadata::Table;
 use vela_metadata::policy::PolicySources;
 
-/// Attempts of a conditional write that conflicts with other writers.
+/// Maximum number of attempts of a conditional write that conflicts with other writers.
 const TRIES: usize = 8;
 
 pub(super) fn routes() -> Routes {
@@ -45,11 +46,11 @@ pub(super) fn routes() -> Routes {
 
 type PathParams = Path<HashMap<String, String>>;
 
-/// The schema versions of the topic that a path names.
+/// The stored schema versions of the topic named in a request path.
 struct TopicSchemas {
     namespace: String,
     record: SchemaRecord,
-    /// The version of the key in the metadata store; 0 if it is absent.
+    /// The version of the schema's key in the metadata store, or 0 if the key is absent.
     stored: u64,
 }
 
@@ -57,7 +58,7 @@ fn unreadable(error: SchemaError) -> ApiError {
     response::internal(&error.to_string()).into()
 }
 
-/// Reads the record, which has the newest version.
+/// Loads a topic's schema record, which includes the latest schema version.
 async fn load(
     store: &StoreClient,
     path: &HashMap<String, String>,
@@ -75,7 +76,7 @@ async fn load(
     })
 }
 
-/// Reads all versions since the last deletion.
+/// Loads all schema versions since the schema was last deleted.
 async fn load_all(
     store: &StoreClient,
     path: &HashMap<String, String>,
@@ -88,7 +89,7 @@ async fn load_all(
     Ok(found)
 }
 
-/// The policies of the topic's namespace; 404 if there is no such namespace.
+/// Returns the policies of the topic's namespace. Fails with 404 if the namespace does not exist.
 async fn namespace_of(
     store: &StoreClient,
     found: &TopicSchemas,
@@ -98,7 +99,8 @@ async fn namespace_of(
     policies.ok_or_else(|| response::not_found(&text))
 }
 
-/// The compatibility strategy of the topic, else of its namespace, else of the broker.
+/// Returns the effective schema compatibility strategy: the topic's, else the namespace's, else the
+/// broker's.
 async fn strategy(api: &ApiState, found: &TopicSchemas) -> Result<Strategy, ApiError> {
     let namespace = namespace_of(&api.store, found).await?;
     let key = Table::TopicPolicies.topic_key(&format!("persistent://{}", found.record.id()));
@@ -151,7 +153,8 @@ async fn all(api: ApiState, Path(path): PathParams) -> ApiResult {
     Ok(response::value(&json!({ "getSchemaResponses": all })))
 }
 
-/// Pulsar's storage locations of the versions. Schemas have no ledgers here, so a version stands in as its ledger id.
+/// Returns the storage locations of the schema versions in Pulsar's format. Vela does not store
+/// schemas in ledgers, so the version number stands in for the ledger id.
 async fn metadata(api: ApiState, Path(path): PathParams) -> ApiResult {
     let found = load_all(&api.store, &path).await?;
     let location = |stored: &StoredSchema| json!({ "ledgerId": stored.version, "entryId": 0, "version": stored.version });
@@ -170,7 +173,7 @@ struct UploadedSchema {
 }
 
 impl UploadedSchema {
-    /// Refuses `BYTES` after any other schema, unless the strategy allows everything.
+    /// Rejects a `BYTES` schema after any other schema, unless the strategy allows every change.
     fn check(&self, versions: &Versions, strategy: Strategy) -> Result<(), SchemaError> {
         match versions.latest() {
             Some(latest) if self.bytes && strategy != Strategy::AlwaysCompatible => {
@@ -202,7 +205,8 @@ fn uploaded(body: &RequestBody) -> Result<UploadedSchema, ApiError> {
     })
 }
 
-/// The schema of a request, if there is memory to parse its definition.
+/// Parses the schema in a request. Fails with 503 if there is not enough memory to parse its
+/// definition.
 fn admitted(api: &ApiState, body: &RequestBody) -> Result<UploadedSchema, ApiError> {
     use vela_limiter::{Kind, Owner};
     let uploaded = uploaded(body)?;
@@ -213,7 +217,8 @@ fn admitted(api: &ApiState, body: &RequestBody) -> Result<UploadedSchema, ApiErr
     Ok(uploaded)
 }
 
-/// As in Pulsar, a refused schema gets an error page.
+/// Builds the response for a rejected schema. As in Pulsar, an invalid or incompatible schema gets
+/// an error page.
 fn refused(error: &SchemaError) -> Response {
     let status = match error {
         SchemaError::Invalid(_) => StatusCode::UNPROCESSABLE_ENTITY,
@@ -250,7 +255,8 @@ async fn add(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiRes
 async fn remove(api: ApiState, Path(path): PathParams, params: Params) -> ApiResult {
     for _ in 0..TRIES {
         let found = load(&api.store, &path).await?;
-        // A deletion is stored too. A schema that has outlived its namespace can still be deleted.
+        // A deletion writes a record too, so require the namespace if no record exists yet. A
+        // schema that has outlived its namespace can still be deleted.
         if found.stored == 0 {
             namespace_of(&api.store, &found).await?;
         }
@@ -286,7 +292,7 @@ async fn compatibility(api: ApiState, Path(path): PathParams, body: RequestBody)
     }
 }
 
-/// Responds with the version of a schema, or -1 if it has none.
+/// Responds with the version of the given schema, or -1 if the topic does not have that schema.
 async fn find(api: ApiState, Path(path): PathParams, body: RequestBody) -> ApiResult {
     let schema = admitted(&api, &body)?.schema;
     let found = load_all(&api.store, &path).await?;

@@ -1,7 +1,8 @@
-//! HTTP connections and their limits.
+//! Accepts and serves HTTP connections, and enforces their limits.
 //!
-//! At most `maxHttpServerConnections` are served at once; further ones are [spare](crate::spare). A client that is idle,
-//! sends its headers or body slowly, or does not read its response is disconnected after `httpServerIdleTimeout`.
+//! At most `maxHttpServerConnections` are served at once. Further connections are treated as [spare
+//! connections](crate::spare). A client that is idle, sends its headers or body slowly, or does not
+//! read its response is disconnected after `httpServerIdleTimeout`.
 
 use crate::ApiState;
 use crate::pool::{Permit, Pool};
@@ -33,24 +34,28 @@ use vela_security::tls::TlsStream;
 use vela_security::unauthenticated::{Pending, TIMEOUT as HANDSHAKE_TIMEOUT, Unauthenticated};
 use vela_system::sockets::SocketBudget;
 
-/// Bytes that a connection is charged for its buffers and its task, and for TLS on top.
+/// Memory charged per connection for its buffers and task, and (`TLS_BYTES`) in addition for TLS.
 const CONNECTION_BYTES: u64 = 32 << 10;
 const TLS_BYTES: u64 = 48 << 10;
-/// Connections that are accepted while the account is full, each for one request. Further ones wait to be accepted.
+/// Maximum number of connections accepted while broker memory is full. Each serves one request.
+/// Further connections wait to be accepted.
 const SCARCE_CONNECTIONS: usize = 96;
-/// Those of them that have not authenticated or, without authentication, sent a request. A further one closes an older one, so they
-/// cannot keep a client waiting.
+/// Maximum number of the `SCARCE_CONNECTIONS` that have not authenticated or, if authentication is
+/// disabled, have not sent a request. A new connection evicts an older one, so silent connections
+/// cannot block a real client.
 const SCARCE_UNAUTHENTICATED: usize = 64;
-/// Seconds after which such a connection, or one beyond its role's share, is closed, if no other can be accepted.
+/// Seconds after which a connection accepted under memory pressure, or beyond its role's share, is
+/// closed if it blocks new connections.
 const OVER_SHARE_SECONDS: u64 = 5;
-/// Descriptors of those that are kept for the log which probes may use for a moment. A further connection closes a silent one.
+/// Number of file descriptors reserved for the log that health probes may borrow briefly. At the
+/// limit, a new connection evicts a silent one.
 const BORROWED_DESCRIPTORS: usize = 4;
-/// The pause after a failed accept, which most likely means that descriptors have run out.
+/// Delay after a failed accept, which most likely means that file descriptors have run out.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// How long requests in flight may take when the broker stops.
+/// Time that in-flight requests get to finish when the broker stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 
-/// The limits on connections.
+/// The limits on HTTP connections.
 #[derive(Clone)]
 pub(super) struct HttpLimits {
     connections: usize,
@@ -61,20 +66,22 @@ pub(super) struct HttpLimits {
     silent_spares: Arc<Unauthenticated>,
     borrowed: Arc<Semaphore>,
     silent_borrowers: Arc<Unauthenticated>,
-    /// A permit for each closed connection whose client still reads the end of a response.
+    /// A permit for each closed connection whose client is still reading the end of a response.
     lingering: Arc<Semaphore>,
     sockets: Arc<SocketBudget>,
     scarce: Arc<Semaphore>,
-    /// The authenticated connections, by the role of their first request.
+    /// Limits the authenticated connections per role. A connection counts toward the role of its
+    /// first request.
     roles: Pool,
     account: Account,
-    /// Unauthenticated connections get half of the permits at most, so that one is left for the next client.
+    /// Unauthenticated connections get at most half of the permits, so that a permit is left for
+    /// the next client.
     unauthenticated: Arc<Unauthenticated>,
     scarce_unauthenticated: Arc<Unauthenticated>,
     authentication: bool,
     header: usize,
     idle: Duration,
-    /// Sockets with this descriptor number or a higher one serve only probes.
+    /// Sockets whose file descriptor number is at least this value serve only health probes.
     descriptors: u64,
 }
 
@@ -114,7 +121,8 @@ impl HttpLimits {
         }
     }
 
-    /// Waits until memory allows one more connection. While the account is full, that takes a permit.
+    /// Waits until memory allows another connection. While broker memory is full, returns one of
+    /// the limited `SCARCE_CONNECTIONS` permits.
     async fn room(&self) -> Option<OwnedSemaphorePermit> {
         while self.account.level() == Level::Full {
             let permit = Arc::clone(&self.scarce).acquire_owned();
@@ -129,7 +137,8 @@ impl HttpLimits {
         BudgetedSocket::new(socket, &self.sockets).lingering(&self.lingering, self.idle)
     }
 
-    /// The connections among which a new one gives way until its first request, if any.
+    /// Returns the group in which a new connection can be evicted until it sends its first request,
+    /// if any.
     fn silent(&self, spare: Option<&Spare>, is_scarce: bool) -> Option<&Arc<Unauthenticated>> {
         match spare {
             Some(spare) if spare.is_borrowed => Some(&self.silent_borrowers),
@@ -145,7 +154,8 @@ impl HttpLimits {
         }
     }
 
-    /// The next connection, its permit, and whether that is a spare one.
+    /// Accepts the next connection. Returns the socket, the peer address, the permit, and whether
+    /// the connection is a spare one.
     async fn accept(
         &self,
         listener: &TcpListener,
@@ -161,7 +171,7 @@ impl HttpLimits {
         let take = |permits: &Arc<Semaphore>| Arc::clone(permits).try_acquire_owned().ok();
         let (permit, is_spare) = match is_borrowed {
             true => (Arc::clone(&self.borrowed).acquire_owned().await.ok()?, true),
-            // A permit may have become free meanwhile.
+            // A regular permit may have become free in the meantime.
             false if is_spare => take(&self.permits).map_or((permit, true), |it| (it, false)),
             false => (permit, false),
         };
@@ -236,7 +246,8 @@ pub(super) async fn serve(
             }
         });
         if may_give_way {
-            // Its request is read before a burst of further connections can close it.
+            // Yield, so that this connection's request is read before a burst of new connections
+            // can evict it.
             tokio::task::yield_now().await;
         }
     }
@@ -245,7 +256,8 @@ pub(super) async fn serve(
     let _ = tokio::time::timeout(SHUTDOWN_GRACE, permits.acquire_many(all)).await;
 }
 
-/// An extension of each request: its connection's place among all connections. A WebSocket keeps it after the upgrade.
+/// Request extension that holds the connection's permit under the connection limit. A WebSocket
+/// keeps the permit after the upgrade.
 #[derive(Clone)]
 pub(super) struct ConnectionPermit(Arc<Place>);
 
@@ -253,7 +265,8 @@ struct Place {
     permit: Mutex<Arc<OwnedSemaphorePermit>>,
     _charge: Charge,
     roles: Pool,
-    /// Set by the first authenticated request; to `None` if its role has used up its share.
+    /// The connection's permit within its role's share. Set by the first authenticated request, to
+    /// `None` if the role's share is used up.
     share: OnceLock<Option<Permit>>,
     exceeded: Notify,
 }
@@ -274,12 +287,13 @@ impl ConnectionPermit {
         Arc::clone(&self.0.permit.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Exchanges the permit of a spare connection for a regular one.
+    /// Replaces a spare connection's permit with a regular permit.
     pub(super) fn replace(&self, permit: OwnedSemaphorePermit) {
         *self.0.permit.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(permit);
     }
 
-    /// Counts the connection for a role. Beyond the role's share, it serves only this request.
+    /// Counts the connection toward a role's share. If the share is used up, the connection serves
+    /// only the current request.
     pub(super) fn assign(&self, role: Owner) {
         if self
             .0
@@ -295,14 +309,16 @@ impl ConnectionPermit {
         matches!(self.0.share.get(), Some(None))
     }
 
-    /// Returns when a connection beyond its role's share has kept others out for [`OVER_SHARE_SECONDS`].
+    /// Waits until a connection that exceeds its role's share has blocked other connections for
+    /// [`OVER_SHARE_SECONDS`].
     async fn overstayed(&self) {
         self.0.exceeded.notified().await;
         keeps_others_out(Some(&*self.permit())).await;
     }
 }
 
-/// Returns when a permit has been held for [`OVER_SHARE_SECONDS`] and no other is free. Never without a permit.
+/// Waits until `permit` has been held for [`OVER_SHARE_SECONDS`] and no other permit is free. Never
+/// completes if `permit` is `None`.
 async fn keeps_others_out(permit: Option<&OwnedSemaphorePermit>) {
     let Some(permit) = permit else {
         return std::future::pending().await;
@@ -315,12 +331,13 @@ async fn keeps_others_out(permit: Option<&OwnedSemaphorePermit>) {
     }
 }
 
-/// An extension of each request: its connection's entry among the unauthenticated ones.
+/// Request extension that holds the connection's entry in the list of unauthenticated connections.
 #[derive(Clone)]
 pub(super) struct PendingLogin(Arc<Mutex<Option<Pending>>>);
 
 impl PendingLogin {
-    /// From now on the connection is not closed to make room for others.
+    /// Marks the connection as authenticated, so that it is no longer evicted to make room for new
+    /// connections.
     pub(super) fn complete(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
@@ -338,11 +355,12 @@ struct HttpConnection {
     peer: SocketAddr,
     permit: ConnectionPermit,
     spare: Option<Spare>,
-    /// Whether it is one of the [`SCARCE_CONNECTIONS`].
+    /// Whether the connection was accepted while memory was full, as one of the
+    /// [`SCARCE_CONNECTIONS`].
     is_scarce: bool,
     pending: PendingLogin,
-    /// Notified of each request. With authentication on, the first request must arrive in time, and the connection is
-    /// closed after it unless it authenticates.
+    /// Notified on each request. If authentication is enabled, the first request must arrive in
+    /// time, and the connection is closed after that request unless it authenticates.
     requested: Arc<Notify>,
     app: Router,
     limits: HttpLimits,
@@ -351,7 +369,8 @@ struct HttpConnection {
 
 impl HttpConnection {
     async fn run(self, socket: TcpStream, tls: Option<Arc<Handshaker>>) {
-        // The socket outlives this function if it is upgraded. WebSockets and peers have time limits of their own.
+        // The write timeout ends when this function returns. An upgraded socket outlives the
+        // function, and WebSockets and peer connections have their own timeouts.
         let idle = Arc::new(self.limits.idle);
         // TLS records and WebSocket messages are small writes, which must not wait for a TCP acknowledgement.
         if let Err(error) = socket.set_nodelay(true) {
@@ -406,7 +425,8 @@ impl HttpConnection {
                 let mut response = response.await?;
                 let is_needed = (serves_once || permit.is_over_share())
                     && response.status() != StatusCode::SWITCHING_PROTOCOLS;
-                // Otherwise an unauthenticated client could keep a connection for ever by repeating requests.
+                // Close an unauthenticated connection after the response. Otherwise its client
+                // could keep it forever by repeating requests.
                 if is_needed || !login.is_complete() {
                     response
                         .headers_mut()

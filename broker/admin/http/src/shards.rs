@@ -1,4 +1,5 @@
-//! `/admin/v2/brokers/shards`: which core has which shard, and moving a shard to another core.
+//! `/admin/v2/brokers/shards`: lists the core that owns each shard, and moves a shard to another
+//! core.
 
 use crate::cluster::placement;
 use crate::response::{self, ApiError, unexpected};
@@ -29,7 +30,7 @@ async fn list(api: ApiState) -> ApiResult {
     ))
 }
 
-/// The shard that a path names.
+/// Parses the shard number in a path. Fails with 404 if there is no such shard.
 pub(super) fn number(api: &ApiState, shard: &str) -> Result<u32, ApiError> {
     let shards = api.cores.routing.shards();
     let found = shard.parse().ok().filter(|shard| *shard < shards);
@@ -41,10 +42,12 @@ pub(super) fn number(api: &ApiState, shard: &str) -> Result<u32, ApiError> {
     })
 }
 
-/// Responds when the owner has begun to drain the shard. In a cluster the core is one of the shard's broker.
+/// Starts moving a shard to another core, and responds once the current owner has begun to drain
+/// the shard. In a cluster, the target core is on the broker that owns the shard.
 async fn begin_move(api: ApiState, Path((shard, core)): Path<(String, String)>) -> ApiResult {
     let (shard, routing) = (number(&api, &shard)?, &api.cores.routing);
-    // Another broker may have more cores, and refuses one that it lacks.
+    // Validate the core number only for a local shard. Another broker may have more cores, and
+    // validates the number itself.
     let (cores, is_here) = (routing.cores(), routing.is_here(shard));
     let Some(to) = core.parse().ok().filter(|core| *core < cores || !is_here) else {
         let text = format!(

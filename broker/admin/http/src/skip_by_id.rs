@@ -1,4 +1,5 @@
-//! `POST {subscription}/skipByMessageIds` of PIP-423: acknowledges single messages, which cancels scheduled ones.
+//! `POST {subscription}/skipByMessageIds` (PIP-423): acknowledges individual messages, which also
+//! cancels scheduled messages.
 
 use crate::body::{self, RequestBody};
 use crate::given::Given;
@@ -16,7 +17,7 @@ use vela_engine::admin::{Answer, Request, SkippedId, SubscriptionRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
-/// Ids in one request. More get 413.
+/// Maximum number of message ids per request. Larger requests get 413.
 const IDS_MAX: usize = 1000;
 
 pub(super) async fn skip(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
@@ -46,7 +47,8 @@ pub(super) async fn skip(api: ApiState, target: TopicTarget, body: RequestBody) 
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
-/// The topic that holds the ids of a partition. The Go client writes partition 0 for a topic that it opened as one.
+/// Returns the topic or partition to which message ids with partition `index` belong. Index 0 is
+/// accepted for a non-partitioned topic, because the Go client uses that index.
 fn topic_of(target: &TopicTarget, index: i32) -> Result<TopicName, ApiError> {
     let name = &target.name;
     let found = match (&target.partitions, u32::try_from(index)) {
@@ -70,7 +72,8 @@ fn position((ledger, entry): (u64, u64)) -> Result<Position, ApiError> {
     }
 }
 
-/// The list is the body or its member `messageIds`. Each item shows its form, so the member `type` is not needed.
+/// Parses the message ids from the body, which is either a list or an object with `messageIds`.
+/// Each id's format is detected automatically, so the `type` member is ignored.
 fn read_ids(body: Given<'_>) -> Result<Vec<MessageId>, ApiError> {
     let list = body.items().or_else(|| body.field("messageIds").items());
     let ids = list.into_iter().flatten().take(IDS_MAX + 1).map(read_id);

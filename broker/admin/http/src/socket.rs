@@ -1,4 +1,5 @@
-//! A socket of the web port or of the gateway, whose buffers are within the broker's budget.
+//! A TCP socket of the web port or the gateway, whose kernel buffers count toward the broker's
+//! socket memory budget.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -29,7 +30,8 @@ impl BudgetedSocket {
         }
     }
 
-    /// Lets a slow peer read the rest after the socket is dropped, if one of `permits` is free then.
+    /// Keeps the socket open after it is dropped, so that a slow peer can read the remaining data,
+    /// provided that one of `permits` is free at that time.
     pub(crate) fn lingering(mut self, permits: &Arc<Semaphore>, patience: Duration) -> Self {
         self.lingering = Some((Arc::clone(permits), patience));
         self

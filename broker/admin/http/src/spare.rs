@@ -1,4 +1,5 @@
-//! Connections beyond `maxHttpServerConnections`. They let probes and other brokers through while clients have all the others.
+//! Spare connections beyond `maxHttpServerConnections`. They let health probes and other brokers
+//! connect while clients occupy all regular connections.
 
 use std::sync::Arc;
 
@@ -11,25 +12,30 @@ use tokio::sync::Semaphore;
 use crate::response;
 use crate::server::ConnectionPermit;
 
-/// The number of spare connections. Each serves one request. Further ones wait to be accepted, but never for long.
+/// Maximum number of spare connections. Each serves one request, so further connections wait only
+/// briefly to be accepted.
 pub(super) const SPARE_CONNECTIONS: usize = 128;
-/// Those of them that have sent no request. A further one closes an older one.
+/// Maximum number of spare connections that have not sent a request. At the limit, a new connection
+/// evicts an older one.
 pub(super) const SILENT_SPARES: usize = 48;
-/// Those of them on which a client's request waits for a regular connection to end. Further requests get 503, as do all
-/// in a cluster, where another broker can answer.
+/// Maximum number of spare connections whose request is waiting for a regular connection to close.
+/// Further requests get 503. In a cluster, all such requests get 503, because another broker can
+/// serve them.
 pub(super) const WAITING_SPARES: usize = 64;
 
-/// An extension of a request on a spare connection.
+/// Request extension that marks a request on a spare connection.
 #[derive(Clone)]
 pub(super) struct Spare {
     /// The permits of the regular connections, and of the [`WAITING_SPARES`].
     pub(super) regular: Arc<Semaphore>,
     pub(super) waiting: Arc<Semaphore>,
-    /// Its descriptor is one of those that are kept for the log, so it must not stay.
+    /// True if the connection uses a file descriptor reserved for the log, so that it must close
+    /// quickly.
     pub(super) is_borrowed: bool,
 }
 
-/// Answers a probe on a spare connection at once. Any other request needs the permit of a regular connection first.
+/// Middleware that serves a health probe on a spare connection immediately. Any other request must
+/// first acquire a regular connection permit.
 pub(super) async fn admit(request: Request, next: Next) -> Response {
     let extensions = request.extensions();
     if let Some((spare, connection)) = extensions

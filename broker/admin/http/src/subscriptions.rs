@@ -20,7 +20,7 @@ use vela_control::subscriptions::{CONNECTED, NewSubscription, cursor_at};
 use vela_engine::admin::{Answer, CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
 
-/// Most bytes of a subscription's properties, as in the binary protocol.
+/// Maximum size of a subscription's properties in bytes, the same as in the binary protocol.
 const PROPERTIES_MAX: usize = 64 << 10;
 
 pub(super) fn routes(base: &str) -> Routes {
@@ -83,13 +83,14 @@ async fn list(api: ApiState, target: TopicTarget) -> ApiResult {
     .await
 }
 
-/// A cursor position and subscription properties, as a request body has them.
+/// A cursor position and subscription properties, as given in a request body.
 type CursorBody<'a> = (CursorTarget, Given<'a>);
 
-/// Reads the position and the properties in a body; `None` for an empty body.
+/// Parses the cursor position and the subscription properties in a request body. Returns `None` for
+/// an empty body.
 ///
 /// # Errors
-/// 400 if it is malformed.
+/// 400 if the body is malformed.
 pub(super) fn cursor_target(body: Given<'_>) -> Result<Option<CursorBody<'_>>, ApiError> {
     match (body.text().as_deref(), body.object()) {
         _ if body.is_null() => Ok(None),
@@ -107,7 +108,8 @@ pub(super) fn cursor_target(body: Given<'_>) -> Result<Option<CursorBody<'_>>, A
             target.excluded =
                 fields.get("excluded").and_then(Given::scalar) == Some(Value::Bool(true));
             if target.position.is_excerpt() {
-                // The batch index counts only one consumer's matches, so no message of the batch is skipped.
+                // The id refers to a batch filtered by a selector, so its batch index counts only
+                // one consumer's matches. Skip no message of that batch.
                 target = cursor_at(target.position.stored());
             }
             let properties = fields.get("properties").filter(|it| it.members().is_some());
@@ -196,9 +198,10 @@ async fn reset_to(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiR
     change_subscription(&api, &target, || SubscriptionRequest::ResetTo(at)).await
 }
 
-/// The publish time before which messages are older than `seconds`.
+/// Returns the publish time cutoff for messages older than `seconds`, in milliseconds since the
+/// Unix epoch.
 fn before(seconds: i64) -> u64 {
-    // Below 0 nothing is old enough, as in Pulsar.
+    // As in Pulsar, a negative age expires no messages.
     u64::try_from(seconds).map_or(0, |seconds| {
         wall_ms().saturating_sub(seconds.saturating_mul(1000))
     })

@@ -11,39 +11,39 @@ use vela_engine::admin::transactions::{COORDINATOR_TOPIC, COORDINATORS};
 use vela_engine::admin::{Answer, SubscriptionRequest, TopicRequest};
 use vela_engine::name::{Domain, TopicName};
 
-/// Most bytes of a subscription's name, as in the binary protocol.
+/// Maximum length of a subscription name in bytes, the same as in the binary protocol.
 const SUBSCRIPTION_MAX: usize = 4096;
 
-/// The prefix of the routes of transactions. The topics in their paths are persistent ones.
+/// The path prefix of the transaction routes. Topics in these paths are always persistent.
 pub(super) const TRANSACTIONS: &str = "/admin/v3/transactions";
 
-/// The tenant and the namespace of a path.
+/// Extractor for the tenant and namespace in a request path.
 pub(super) type NamespacePath = Path<(String, String)>;
 
-/// The domain and the namespace of a path.
+/// The topic domain and namespace named in a request path.
 #[derive(Debug)]
 pub(super) struct NamespaceTarget {
     pub(super) domain: &'static str,
-    /// `tenant/namespace`. The extractor has checked that it exists.
+    /// The namespace as `tenant/namespace`. The extractor has checked that it exists.
     pub(super) namespace: String,
     /// All parameters of the path.
     pub(super) path: HashMap<String, String>,
 }
 
-/// The topic of a path. Its namespace exists; the topic may be missing.
+/// The topic named in a request path. The topic's namespace exists, but the topic itself may not.
 #[derive(Debug)]
 pub(super) struct TopicTarget {
     pub(super) name: TopicName,
-    /// Set if the topic is partitioned.
+    /// The partition metadata, if the topic is partitioned.
     pub(super) partitions: Option<Partitions>,
     /// All parameters of the path.
     pub(super) path: HashMap<String, String>,
 }
 
-/// The domain that a path names.
+/// Returns the topic domain (`persistent` or `non-persistent`) named in a request path.
 pub(super) fn domain(parts: &Parts, path: &HashMap<String, String>) -> Option<&'static str> {
     let named = path.get("domain").map(String::as_str);
-    // `/topics/DOMAIN/...` or `/admin/v2/DOMAIN/...`.
+    // The domain is at a fixed position in `/topics/DOMAIN/...` and `/admin/v2/DOMAIN/...`.
     let full = parts.uri.path();
     if full.starts_with(TRANSACTIONS) || full.starts_with("/admin/v2/scalable/") {
         return Some("persistent");
@@ -61,7 +61,7 @@ impl NamespaceTarget {
         let Path(path) = Path::<HashMap<String, String>>::from_request_parts(parts, api)
             .await
             .map_err(|_| ApiError::from(response::bare(StatusCode::NOT_FOUND)))?;
-        // Only lookups have the domain as a parameter, which may be any text.
+        // Only lookup routes have the domain as a path parameter, so only there can it be invalid.
         let domain = domain(parts, &path).ok_or_else(|| {
             response::page_of(StatusCode::INTERNAL_SERVER_ERROR, "Request failed.")
         })?;
@@ -99,7 +99,7 @@ impl FromRequestParts<ApiState> for TopicTarget {
     }
 }
 
-/// A topic of a path whose namespace may be missing.
+/// Extractor for the topic in a request path that does not require the namespace to exist.
 pub(super) struct UncheckedTarget(pub(super) TopicTarget);
 
 impl FromRequestParts<ApiState> for UncheckedTarget {
@@ -138,12 +138,13 @@ impl TopicTarget {
         })
     }
 
-    /// A parameter of the path.
+    /// Returns a path parameter, or an empty string if it is absent.
     pub(super) fn part(&self, name: &str) -> &str {
         self.path.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    /// A numeric parameter of the path; 404 if it is not a number, because Pulsar then has no such path.
+    /// Parses a numeric path parameter. Fails with 404 if it is not a number, because Pulsar then
+    /// matches no route.
     pub(super) fn number<T: std::str::FromStr>(&self, name: &str) -> Result<T, ApiError> {
         let number = self.part(name).parse();
         number.map_err(|_| response::bare(StatusCode::NOT_FOUND).into())
@@ -153,7 +154,7 @@ impl TopicTarget {
         self.name.domain() == Domain::Persistent
     }
 
-    /// The topics that hold the messages: the partitions, or the topic itself.
+    /// Returns the topics that hold the messages: the partitions, or the topic itself.
     pub(super) fn topics(&self) -> Vec<TopicName> {
         match &self.partitions {
             Some(partitions) => partitions.names(&self.name),
@@ -161,7 +162,7 @@ impl TopicTarget {
         }
     }
 
-    /// Refuses a partitioned topic with 405.
+    /// Fails with 405 and the message `what` if the topic is partitioned.
     pub(super) fn one(&self, what: &str) -> Result<(), ApiError> {
         if self.partitions.is_none() {
             return Ok(());
@@ -169,12 +170,12 @@ impl TopicTarget {
         Err(response::not_allowed(what))
     }
 
-    /// 404 for this topic.
+    /// Returns the 404 error for this topic.
     pub(super) fn missing(&self) -> ApiError {
         missing(self.name.as_str())
     }
 
-    /// The HTTP error for an answer that the handler does not accept.
+    /// Converts a core's response that the handler did not expect to an HTTP error.
     pub(super) fn error(&self, answer: Answer) -> ApiError {
         error(&self.name, self.part("subscription"), answer)
     }
@@ -184,12 +185,12 @@ pub(super) fn missing(topic: &str) -> ApiError {
     vela_control::error::missing(topic).into()
 }
 
-/// Converts a core's negative answer about a topic to an HTTP error.
+/// Converts a core's error response about a topic to an HTTP error.
 pub(super) fn error(name: &TopicName, subscription: &str, answer: Answer) -> ApiError {
     vela_control::error::of_answer(name, subscription, answer).into()
 }
 
-/// A request about the subscription of a path.
+/// Wraps `request` so that it addresses the subscription named in the path.
 pub(super) fn about(target: &TopicTarget, request: SubscriptionRequest) -> TopicRequest {
     TopicRequest::Subscription {
         name: target.part("subscription").to_owned(),
@@ -197,7 +198,8 @@ pub(super) fn about(target: &TopicTarget, request: SubscriptionRequest) -> Topic
     }
 }
 
-/// Whether clients find coordinators under this name. It exists without having been created.
+/// Returns whether `name` is the topic through which clients find transaction coordinators. That
+/// topic exists without being created.
 pub(super) fn is_coordinator(api: &ApiState, name: &TopicName) -> bool {
     name.base() == COORDINATOR_TOPIC
         && i64::from(name.partition()) < i64::from(COORDINATORS)

@@ -1,4 +1,4 @@
-//! `/admin/v2/tenants`.
+//! `/admin/v2/tenants`: listing, creating, updating and deleting tenants.
 
 use crate::body::{self, RequestBody};
 use crate::given::Given;
@@ -37,7 +37,7 @@ async fn tenant(api: ApiState, Path(name): Path<String>) -> ApiResult {
     Ok(response::value(&Value::Object(stored)))
 }
 
-/// Validates a tenant, and returns the fields to store.
+/// Validates the tenant data in a request body, and returns the fields to store.
 fn checked(body: Given<'_>) -> Result<Map<String, Value>, ApiError> {
     if body.is_null() {
         return Err(response::failed("TenantInfo is null"));

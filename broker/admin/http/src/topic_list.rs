@@ -1,11 +1,11 @@
-//! A list of topics as a response.
+//! Streams a list of topics as an HTTP response.
 
 use crate::{ApiResult, ApiState, answer};
 use serde_json::Value;
 use vela_control::topic_list::{TopicList, is_system};
 use vela_engine::name::is_package_topic;
 
-/// 200 with a JSON array of the names.
+/// Returns 200 with the topic names as a JSON array.
 pub(super) async fn respond(
     api: &ApiState,
     mut list: TopicList,

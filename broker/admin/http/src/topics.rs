@@ -1,4 +1,4 @@
-//! `/admin/v2/persistent` and `/admin/v2/non-persistent`: topics as a whole.
+//! `/admin/v2/persistent` and `/admin/v2/non-persistent`: operations on whole topics.
 
 use crate::body::{self, RequestBody};
 use crate::params::Params;
@@ -66,8 +66,9 @@ async fn remove(api: ApiState, target: TopicTarget, params: Params) -> ApiResult
     no_content(topics::delete(&api, &target.name, params.flag("force")).await)
 }
 
-/// Applies a change to a topic, or to all its partitions. It has no intent: each partition is valid by itself, and a
-/// cursor that was moved after a restart would skip or repeat messages that the caller has not meant.
+/// Applies a change to a topic or to all its partitions. The operation is not stored for resumption
+/// after a crash: each partition is valid on its own, and moving a cursor after a restart would
+/// skip or repeat messages that the caller did not intend.
 pub(super) async fn change(
     api: &ApiState,
     target: &TopicTarget,
@@ -78,7 +79,7 @@ pub(super) async fn change(
     for (name, answer) in api.cores.ask_topics(&names, request).await? {
         match answer {
             Answer::Done => {}
-            // Partitions are created by their first client.
+            // Skip a missing partition: partitions are created by their first client.
             Answer::NoTopic if target.partitions.is_some() => {}
             other => return Err(target::error(name, target.part("subscription"), other)),
         }
@@ -133,7 +134,7 @@ async fn terminate_partitions(api: ApiState, target: TopicTarget) -> ApiResult {
         .await?
         .into_iter()
         .enumerate();
-    // As recorded: Pulsar gives -1 for the partition here.
+    // Pulsar returns -1 as the partition index here, as observed in its recorded responses.
     Ok(response::value(
         &last
             .map(|(index, position)| (index.to_string(), id(position, -1, None)))
@@ -141,7 +142,7 @@ async fn terminate_partitions(api: ApiState, target: TopicTarget) -> ApiResult {
     ))
 }
 
-/// A message id as JSON.
+/// Converts a message id to JSON.
 pub(super) fn id(position: Position, partition: i32, batch: Option<i32>) -> Value {
     match batch {
         None => json!({
@@ -185,7 +186,7 @@ async fn last_message_id(api: ApiState, target: TopicTarget) -> ApiResult {
 async fn message_id(api: ApiState, target: TopicTarget) -> ApiResult {
     let time: i64 = target.number("timestamp")?;
     if time <= 0 && target.is_persistent() && target.partitions.is_none() {
-        // Before every message.
+        // A timestamp of 0 or less is before every message, so return the earliest position.
         return match api.cores.ask(&target.name, TopicRequest::Clients).await? {
             Answer::Clients { .. } => Ok(response::value(&id(Position::EARLIEST, -1, None))),
             other => Err(target.error(other)),

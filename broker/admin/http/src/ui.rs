@@ -1,4 +1,5 @@
-//! The web page at `/`: the files of `broker/admin/http/ui`, built into the binary. They hold no data, so they are public.
+//! Serves the web UI at `/`, from the files of `broker/admin/http/ui` that are built into the
+//! binary. The files contain no broker data, so they need no authentication.
 
 use crate::response;
 use crate::routes::{Operation, Routes, get};
@@ -6,8 +7,9 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-/// Nothing but the page's own files may load or run, and no other site may frame it. Without a Trusted Types policy
-/// the browser refuses to turn any string into markup.
+/// The Content Security Policy: only the web UI's own files may load or run, and no other site may
+/// frame it. With no Trusted Types policy allowed, the browser refuses to turn any string into
+/// markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
     trusted-types 'none'";
@@ -18,7 +20,7 @@ macro_rules! assets {
     };
 }
 
-/// Name, media type and content of what is served under `/ui/`.
+/// The name, media type and content of each file served under `/ui/`.
 const ASSETS: &[(&str, &str, &str)] = assets! {
     "text/css; charset=utf-8": "style.css";
     "image/svg+xml": "icon.svg";
@@ -57,7 +59,7 @@ fn file(request: &HeaderMap, kind: &'static str, content: &'static str) -> Respo
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-        // Revalidated each time, so that an upgrade never mixes old and new files.
+        // Make the browser revalidate every time, so that an upgrade never mixes old and new files.
         (header::CACHE_CONTROL, "no-cache"),
         (header::ETAG, &tag),
     ];

@@ -1,4 +1,5 @@
-//! `.../giveUpUnreadable`: reads the stored entries of topics, and gives up those that are damaged or missing.
+//! `.../giveUpUnreadable`: reads the stored entries of topics, and marks damaged or missing entries
+//! as lost, so that subscriptions skip them.
 
 use crate::params::Params;
 use crate::response::{self, ApiError};
@@ -20,13 +21,14 @@ use vela_log::Position;
 use vela_log::given_up::{self, Run};
 use vela_metadata::Table;
 
-/// Topics that one call reads at once.
+/// Number of topics that one request reads concurrently.
 const TOPICS_AT_ONCE: usize = 8;
-/// Ranges that an answer lists. The entries of further ones are only counted, and the owner's log has them.
+/// Maximum number of entry ranges listed in a response. Further entries are only counted, and are
+/// logged by the broker that owns the topic.
 const LISTED_MAX: usize = 10_000;
-/// A topic of which nothing can be read for so long fails.
+/// A topic's scan fails if it makes no progress for this long.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The pause before a step is repeated.
+/// Delay before retrying a scan step.
 const RETRY: Duration = Duration::from_millis(100);
 
 pub(super) fn routes() -> Routes {
@@ -91,7 +93,8 @@ async fn of_namespaces(api: &ApiState, namespaces: Vec<String>, params: &Params)
     call.answer().await
 }
 
-/// A call, and what it has found. A topic that fails does not stop the others.
+/// The parameters and results of one `giveUpUnreadable` request. A failure on one topic does not
+/// stop the other topics.
 struct Call {
     search: UnreadableSearch,
     entries: u64,
@@ -101,7 +104,8 @@ struct Call {
 
 impl Call {
     fn new(params: &Params) -> Result<Self, ApiError> {
-        // A mistyped `dryRun` must not give anything up.
+        // Reject unknown parameters, so that a mistyped `dryRun` cannot cause entries to be given
+        // up.
         if let Some(name) = params.other_than(&["dryRun", "from", "to", "authoritative"]) {
             let text =
                 format!("{name:?} is no parameter of this call: it takes dryRun, from and to");
@@ -172,7 +176,7 @@ impl Call {
         }
     }
 
-    /// An error lists what was given up too.
+    /// Builds the response. An error response also lists the entries that were given up.
     async fn answer(self) -> ApiResult {
         let (status, reason) = match self.failure {
             Some(error) => {
@@ -189,7 +193,7 @@ impl Call {
     }
 }
 
-/// The unreadable entries of one topic, or of its compacted view.
+/// The unreadable entries found in one topic, or in its compacted view.
 #[derive(Default)]
 struct Found {
     entries: u64,
@@ -212,7 +216,7 @@ impl Found {
             } = match api.cores.ask(name, TopicRequest::Unreadable(search)).await {
                 Ok(Answer::Unreadable(step)) => *step,
                 Ok(Answer::NoTopic) => return Ok(()),
-                // The shard is moving.
+                // The topic's shard is moving, so retry.
                 Ok(Answer::Crowded(_)) => {
                     tokio::time::sleep(RETRY).await;
                     continue;

@@ -1,5 +1,6 @@
-//! What consoles ask about features that Vela does not have: isolation policies and bookies. The answers are those
-//! of a Pulsar in which the feature is not used. Requests that would turn one on are not served.
+//! Stub routes for features that admin consoles query but Vela does not have: isolation policies
+//! and bookies. The responses match a Pulsar cluster that does not use the feature. Requests that
+//! would enable such a feature are not supported.
 
 use crate::response::{self, not_found};
 use crate::routes::Operation::ManageBroker;
@@ -14,7 +15,8 @@ pub(super) fn routes() -> Routes {
     Routes::new().route("/admin/v2/bookies/racks-info", get(ManageBroker, racks))
 }
 
-/// For the embedded broker; a cluster has its own.
+/// Returns the isolation policy routes for a single broker. A cluster has its own versions in
+/// `cluster::placement`.
 pub(super) fn isolation_routes() -> Routes {
     let isolation = Routes::under("/admin/v2/clusters/{cluster}/namespaceIsolationPolicies");
     let paths = ["", "/{policy}", "/brokers", "/brokers/{broker}"];

@@ -1,4 +1,5 @@
-//! `/admin/v2/brokers/storage-format`: the format of the stored data, and `vela upgrade`.
+//! `/admin/v2/brokers/storage-format`: reports the storage format version, and upgrades it for
+//! `vela upgrade`.
 
 use crate::response::{self, ApiError};
 use crate::routes::Operation::ManageBroker;
@@ -9,25 +10,25 @@ use std::sync::Arc;
 use vela_base::format::Format;
 use vela_control::configuration::raise_format;
 
-/// The data directory of a single broker.
+/// Access to the storage format of a single broker's data directory.
 pub trait Directory: Send + Sync {
-    /// What may be written to it.
+    /// Returns the data directory's storage format version.
     fn format(&self) -> Format;
-    /// Gives it the newest format. It waits for the disk.
+    /// Upgrades the data directory to the newest storage format. Blocks on disk IO.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// Returns a message for the operator.
     fn upgrade(&self) -> Result<(), String>;
 }
 
-/// The format, as the API shows it.
+/// The storage format status, as returned by the admin API.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct FormatStatus {
     format: u32,
     newest: u32,
     can_go_back: bool,
-    /// Why an upgrade would be refused.
+    /// The reason why an upgrade would be rejected, if any.
     obstacle: Option<String>,
     sentence: String,
 }

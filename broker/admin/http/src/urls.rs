@@ -1,4 +1,4 @@
-//! The broker's URLs, as responses give them to clients.
+//! The broker's URLs, as returned to clients in responses.
 
 use crate::ApiState;
 use axum::http::{HeaderMap, header};
@@ -6,10 +6,10 @@ use vela_config::endpoints::{HTTP, HTTPS, PULSAR, PULSAR_TLS, authority, url};
 use vela_engine::cluster::Peer;
 use vela_engine::message::CoreId;
 
-/// Where the broker can be reached, for one client. A port that is off has no URL.
+/// The URLs at which one client can reach a broker. A disabled port has no URL.
 #[derive(Debug, Clone)]
 pub(super) struct Urls {
-    /// Host and HTTP port: how Pulsar names a broker.
+    /// The broker id in Pulsar's format: host and HTTP port.
     pub(super) broker_id: String,
     pub(super) http: Option<String>,
     pub(super) https: Option<String>,
@@ -20,7 +20,8 @@ pub(super) struct Urls {
 }
 
 impl Urls {
-    /// The URLs of another broker. They lead to its shared port: only that broker knows which core has a topic.
+    /// Returns another broker's URLs. They point to its shared port, because only that broker knows
+    /// which of its cores owns a topic.
     pub(super) fn of_peer(peer: &Peer) -> Self {
         let host = peer.service.advertised.clone().unwrap_or_default();
         Urls {
@@ -34,7 +35,8 @@ impl Urls {
         }
     }
 
-    /// The binary protocol URL that leads directly to a core.
+    /// Returns the binary protocol URL that leads directly to a core, or the shared URL if cores
+    /// have no ports of their own.
     pub(super) fn broker_of(&self, core: CoreId) -> Option<String> {
         match self.core_ports.get(usize::from(core)) {
             Some(port) => url(PULSAR, &self.host, *port),
@@ -44,7 +46,8 @@ impl Urls {
 }
 
 impl ApiState {
-    /// The URLs with the advertised address, or with the one that the client already uses.
+    /// Returns this broker's URLs, using the advertised address or else the address that the client
+    /// connected to.
     pub(super) fn urls(&self, headers: &HeaderMap) -> Urls {
         let topology = self.broker.topology();
         let host = match &topology.advertised {

@@ -1,4 +1,4 @@
-//! Ends connections whose peer does not read.
+//! Closes connections whose peer has stopped reading.
 
 use std::io;
 use std::pin::Pin;
@@ -8,11 +8,12 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
-/// A socket whose writes fail if the peer reads nothing for `idle`. The limit ends when its owner drops it.
+/// A socket whose writes fail if the peer reads nothing for `idle`. The timeout is disabled once
+/// the owner drops its `Arc` of the duration.
 pub(super) struct WriteTimeout<S> {
     socket: S,
     idle: Weak<Duration>,
-    /// The deadline, while a write is blocked.
+    /// The timeout's timer, set while a write is blocked.
     until: Option<Pin<Box<Sleep>>>,
 }
 

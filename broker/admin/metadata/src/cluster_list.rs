@@ -1,33 +1,36 @@
-//! The clusters between which a namespace or a topic is replicated.
+//! The list of clusters between which a namespace or a topic is replicated.
 //!
-//! Earlier versions stored these lists without acting on them. So this version stores a copy beside each list that it
-//! has checked, and only the clusters that both name are targets.
+//! Earlier versions stored these lists without acting on them. This version therefore stores a
+//! confirmed copy next to each list that it has validated, and replicates only to the clusters that
+//! are in both.
 
 use serde_json::{Map, Value};
 
-/// The field of a namespace's list.
+/// The policy field that holds a namespace's replication clusters.
 pub const OF_NAMESPACE: &str = "replication_clusters";
-/// The field of a topic's list, local or global.
+/// The policy field that holds a topic's replication clusters, in its local or global policies.
 pub const OF_TOPIC: &str = "replicationClusters";
-/// The field of the copy. Clients neither see nor set it.
+/// The policy field that holds the validated copy of a cluster list. Clients can neither see nor
+/// set it.
 pub const CONFIRMED: &str = "confirmed_clusters";
 
-/// A stored list of clusters.
+/// A stored list of replication clusters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterList {
-    /// Sorted, without duplicates.
+    /// The cluster names, sorted and without duplicates.
     names: Vec<String>,
-    /// Those of them that the copy has.
+    /// The subset of `names` that is also in the validated copy.
     confirmed: Vec<String>,
 }
 
 impl ClusterList {
-    /// The list in a namespace's document.
+    /// Reads the cluster list from a namespace's policies.
     pub fn of_namespace(policies: &Map<String, Value>) -> Option<Self> {
         Self::read(policies, OF_NAMESPACE)
     }
 
-    /// The list among a topic's policies. It replaces the namespace's, even if it is not confirmed.
+    /// Reads the cluster list from a topic's policies. A topic's list overrides the namespace's,
+    /// even if it is not confirmed.
     pub fn of_topic(policies: &Map<String, Value>) -> Option<Self> {
         Self::read(policies, OF_TOPIC)
     }
@@ -44,20 +47,22 @@ impl ClusterList {
         (!names.is_empty()).then_some(Self { names, confirmed })
     }
 
-    /// The clusters to which the cluster `own` sends. None if the list is not confirmed, or lacks `own`.
+    /// Returns the clusters to which the local cluster `own` replicates. The result is empty if the
+    /// list is not confirmed or omits `own`.
     pub fn targets<'a>(&'a self, own: &'a str) -> impl Iterator<Item = &'a str> {
         let acts = self.confirms(own);
         let names = self.confirmed.iter().map(String::as_str);
         names.filter(move |name| acts && *name != own)
     }
 
-    /// Whether the list names another cluster than `own` that gets nothing until the list is set again. A single name
-    /// asks for no replication: it may be an earlier name of this cluster.
+    /// Returns whether the list names a cluster other than `own` that receives nothing until the
+    /// list is set again. A list with a single name requests no replication, because that may be an
+    /// earlier name of the local cluster.
     pub fn awaits_confirmation(&self, own: &str) -> bool {
         self.names.len() > 1 && !(self.confirms(own) && self.confirmed == self.names)
     }
 
-    /// Whether both the list and its copy name a cluster.
+    /// Returns whether `cluster` is in both the list and its validated copy.
     pub fn confirms(&self, cluster: &str) -> bool {
         self.confirmed.iter().any(|name| name == cluster)
     }

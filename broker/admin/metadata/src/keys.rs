@@ -1,83 +1,86 @@
-//! The kinds of keys: what each is named after, who keeps it in memory, whether it is copied, and
-//! with what it is deleted.
+//! The kinds of keys in the metadata store: how each kind is named, where it is kept in memory,
+//! whether it is copied to another installation, and which resource it is deleted with.
 
 use std::fmt::Display;
 
-/// The domains of topics, as keys and names have them.
+/// The topic domains, as they appear in metadata keys and topic names.
 pub const DOMAINS: [&str; 2] = ["persistent", "non-persistent"];
 
-/// What the keys of a table belong to, and so how their names begin.
+/// The kind of resource that a table's keys belong to, which determines how their names start.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum KeyOwner {
-    /// The whole installation.
+    /// The keys belong to the installation as a whole.
     Broker,
-    /// An admin call. The name begins with that of its tenant, if it has one.
+    /// The key belongs to an admin operation. Its name starts with the operation's tenant, if there
+    /// is one.
     Call,
-    /// A cluster, whose name the key has.
+    /// One key per cluster, named after the cluster.
     Cluster,
-    /// A cluster, which has many such keys.
+    /// Many keys per cluster, prefixed with the cluster's name.
     BelowCluster,
-    /// A tenant.
+    /// One key per tenant.
     Tenant,
-    /// A namespace.
+    /// One key per namespace.
     Namespace,
-    /// A namespace, which has many such keys.
+    /// Many keys per namespace, prefixed with the namespace's name.
     BelowNamespace,
-    /// A topic of either domain.
+    /// One key per persistent or non-persistent topic.
     Topic,
-    /// A persistent or scalable topic, whose path the key has.
+    /// One key per persistent or scalable topic, named `TENANT/NAMESPACE/TOPIC`.
     Path,
-    /// Such a topic, which has many such keys.
+    /// Many keys per persistent or scalable topic, prefixed with `TENANT/NAMESPACE/TOPIC`.
     BelowPath,
 }
 
-/// Where the keys of a table take memory, and so whether they are charged.
+/// Where a table's keys are held in memory, which determines whether they are charged to the memory
+/// account.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum KeyResidence {
-    /// A start loads them into the replica of each core. They are charged.
+    /// The keys are loaded into each core's metadata replica at startup. They are charged.
     Cores,
-    /// They are read on demand, but all at once. They are charged.
+    /// The keys are read on demand, but all at once. They are charged.
     Listed,
-    /// They are read one by one. They are charged only in a cluster, which has all keys in memory,
-    /// and with a backup, which reads them at once.
+    /// The keys are read one at a time. They are charged only in a cluster, which keeps all keys in
+    /// memory, and with a backup, which reads them all at once.
     Disk,
 }
 
-/// What `vela migrate` and `vela copy` do with the keys of a table.
+/// Whether `vela migrate` and `vela copy` copy a table's keys.
 #[derive(Eq, PartialEq)]
 enum OnCopy {
     Copied,
-    /// They are true only of the source.
+    /// The keys are not copied, because they are valid only for the source.
     LeftBehind,
 }
 
 macro_rules! tables {
     ($($(#[$doc:meta])* $name:ident = $prefix:expr, $owner:ident, $residence:ident, $copy:ident;)*) => {
-        /// A kind of key. Each is described by what follows its prefix, and by its value.
+        /// A kind of metadata key. Each variant's documentation gives the key's name after the
+        /// prefix, and its value.
         #[derive(Copy, Clone, Eq, PartialEq, Debug)]
         pub enum Table {
             $($(#[$doc])* $name,)*
         }
 
         impl Table {
-            /// All of them, in the order in which the keys of one owner are deleted.
+            /// All tables, in the order in which one resource's keys are deleted.
             pub const ALL: &[Table] = &[$(Self::$name),*];
 
-            /// What to list for all its keys.
+            /// Returns the key prefix of this table, for listing all its keys.
             pub const fn all(self) -> &'static str {
                 match self {
                     $(Self::$name => $prefix,)*
                 }
             }
 
-            /// What its keys belong to.
+            /// Returns the kind of resource that this table's keys belong to.
             pub const fn owner(self) -> KeyOwner {
                 match self {
                     $(Self::$name => KeyOwner::$owner,)*
                 }
             }
 
-            /// Where its keys take memory.
+            /// Returns where this table's keys are held in memory.
             pub const fn residence(self) -> KeyResidence {
                 match self {
                     $(Self::$name => KeyResidence::$residence,)*
@@ -94,108 +97,117 @@ macro_rules! tables {
 }
 
 tables! {
-    /// `TENANT`: a JSON document.
+    /// Key `TENANT`: the tenant's metadata, as a JSON document.
     Tenant = "tenant/", Tenant, Cores, Copied;
-    /// `TENANT/NAMESPACE`: its policies.
+    /// Key `TENANT/NAMESPACE`: the namespace's policies.
     Namespace = "namespace/", Namespace, Cores, Copied;
-    /// `DOMAIN/TENANT/NAMESPACE/TOPIC`: the number of partitions, and properties.
+    /// Key `DOMAIN/TENANT/NAMESPACE/TOPIC`: a partitioned topic's partition count and properties.
     Partitioned = "partitioned/", Topic, Cores, Copied;
-    /// `DOMAIN/TENANT/NAMESPACE/TOPIC`: the policies of a topic and its partitions.
+    /// Key `DOMAIN/TENANT/NAMESPACE/TOPIC`: the policies of a topic and its partitions.
     TopicPolicies = "topic-policies/", Topic, Cores, Copied;
-    /// `TENANT/NAMESPACE/TOPIC`: the schemas of both domains.
+    /// Key `TENANT/NAMESPACE/TOPIC`: the schema record, shared by the persistent and non-persistent
+    /// topics of that name.
     Schema = "schema/", Path, Disk, Copied;
-    /// `TENANT/NAMESPACE/TOPIC/NAME`: one version of a schema. It is deleted after the key that
-    /// refers to it.
+    /// Key `TENANT/NAMESPACE/TOPIC/NAME`: one version of a schema. Deleted after the schema record
+    /// that refers to it.
     SchemaVersion = "schema-version/", BelowPath, Disk, Copied;
-    /// `TENANT/NAMESPACE/TOPIC/SUBSCRIPTION`: a durable subscription of a scalable topic.
+    /// Key `TENANT/NAMESPACE/TOPIC/SUBSCRIPTION`: a durable subscription of a scalable topic.
     ScalableSubscription = "scalable-subscription/", BelowPath, Cores, Copied;
-    /// `TENANT/NAMESPACE/TOPIC/SEGMENT/SUBSCRIPTION`, without a value: a stream subscription has
-    /// acknowledged all of a sealed segment.
+    /// Key `TENANT/NAMESPACE/TOPIC/SEGMENT/SUBSCRIPTION`, with no value: marks that a stream
+    /// subscription has acknowledged all messages of a sealed segment.
     Drained = "scalable-drained/", BelowPath, Cores, Copied;
-    /// `TENANT/NAMESPACE/TOPIC`: the layout of a scalable topic.
+    /// Key `TENANT/NAMESPACE/TOPIC`: the layout of a scalable topic.
     Scalable = "scalable/", Path, Cores, Copied;
-    /// `TENANT/NAMESPACE/TYPE/NAME/VERSION`: the metadata of a package, and the topic with its file.
+    /// Key `TENANT/NAMESPACE/TYPE/NAME/VERSION`: a package's metadata, and the topic that holds its
+    /// file.
     Package = "package/", BelowNamespace, Listed, Copied;
-    /// The same name: such a topic while it is filled or deleted.
+    /// Key `TENANT/NAMESPACE/TYPE/NAME/VERSION`: a package's topic while it is being filled or
+    /// deleted.
     PendingPackage = "package-pending/", BelowNamespace, Listed, Copied;
-    /// `SCOPE/`: an admin call that has begun and not ended.
+    /// Key `SCOPE/`: a multi-step admin operation that has started but not finished.
     Intent = "intent/", Call, Cores, Copied;
-    /// `BROKER-CORE-NUMBER`: a member of a V5 group in a cluster, for as long as it is connected.
+    /// Key `BROKER-CORE-NUMBER`: a connected member of a V5 API consumer group, in a cluster.
     Member = "member/", Broker, Cores, LeftBehind;
-    /// `NAME`: the rates that namespaces share.
+    /// Key `NAME`: a resource group's rate limits, which its namespaces share.
     ResourceGroup = "resource-group/", Broker, Cores, Copied;
-    /// `CLUSTER/NAME`: a list of brokers.
+    /// Key `CLUSTER/NAME`: the brokers of a failure domain.
     FailureDomain = "failure-domain/", BelowCluster, Listed, Copied;
-    /// `CLUSTER`: where its clients are to go.
+    /// Key `CLUSTER`: the target to which the cluster's clients are migrated.
     ClusterMigration = "cluster-migration/", Cluster, Listed, Copied;
-    /// `CLUSTER`: its URLs and credentials.
+    /// Key `CLUSTER`: the cluster's URLs and credentials.
     Cluster = "cluster/", Cluster, Listed, Copied;
-    /// `NAME`: a setting that was changed at run time.
+    /// Key `NAME`: a dynamic setting that was changed at runtime.
     DynamicSetting = vela_config::DYNAMIC, Broker, Listed, Copied;
-    /// `SHARD`: the end of the reserved ledger ids.
+    /// Key `SHARD`: the end of the shard's reserved range of ledger ids.
     Ledgers = "ledgers/", Broker, Listed, LeftBehind;
-    /// One key: the values of the guarded settings.
+    /// A single key: the last values of the settings that protect stored data (guarded settings).
     Settings = vela_config::record::KEY, Broker, Listed, Copied;
-    /// One key: the state of the grace period of policies.
+    /// A single key: the state of the grace period for policies that an earlier version stored
+    /// without enforcing.
     Grace = "policy-grace", Broker, Cores, Copied;
-    /// One key: a start has opened all shards, and created the first tenants and namespaces.
+    /// A single key: marks that a startup has opened all shards and created the initial tenants and
+    /// namespaces.
     Bootstrapped = "furnished", Broker, Listed, Copied;
 }
 
 impl Table {
-    /// The table of a key, and its name there. `None` for a key of a later release.
+    /// Returns a key's table and its name within that table, or `None` for a key from a later
+    /// release.
     pub fn of(key: &str) -> Option<(Table, &str)> {
         Self::ALL
             .iter()
             .find_map(|table| Some((*table, table.name(key)?)))
     }
 
-    /// The tables that a start loads into the replica of each core.
+    /// Returns the tables that are loaded into each core's metadata replica at startup.
     pub fn loaded() -> impl Iterator<Item = Table> {
         let all = Self::ALL.iter().copied();
         all.filter(|table| table.residence() == KeyResidence::Cores)
     }
 
-    /// The key with this name.
+    /// Returns the full key for `name` in this table.
     pub fn key(self, name: impl Display) -> String {
         format!("{}{name}", self.all())
     }
 
-    /// The key of a topic by its full name, in a table that [`KeyOwner::Topic`] owns.
+    /// Returns the key for a full topic name, in a table whose owner is [`KeyOwner::Topic`].
     pub fn topic_key(self, topic: &str) -> String {
         self.key(topic.replacen("://", "/", 1))
     }
 
-    /// The reverse of [`Self::topic_key`].
+    /// Returns the full topic name for a key. The inverse of [`Self::topic_key`].
     pub fn topic(self, key: &str) -> Option<String> {
         Some(self.name(key)?.replacen('/', "://", 1))
     }
 
-    /// What to list for the keys whose names begin with `parent/`.
+    /// Returns the prefix for listing the keys whose names start with `parent/`.
     pub fn below(self, parent: impl Display) -> String {
         format!("{}{parent}/", self.all())
     }
 
-    /// The name of a key, if it is of this table.
+    /// Returns a key's name without the table prefix, or `None` if the key is not in this table.
     pub fn name(self, key: &str) -> Option<&str> {
         key.strip_prefix(self.all())
     }
 
-    /// Whether a key is of this table.
+    /// Returns whether a key belongs to this table.
     pub fn has(self, key: &str) -> bool {
         self.name(key).is_some()
     }
 }
 
-/// A key of [`Table::Ledgers`]: all ids assigned before the last resharding are below its value.
+/// A key of [`Table::Ledgers`]. All ledger ids assigned before the last resharding are below its
+/// value.
 pub const LEDGER_FLOOR: &str = "ledgers/floor";
 
-/// Whether a copy of the installation gets this key. It gets those of a later release.
+/// Returns whether `key` is included in a copy of the installation. Unknown keys from a later
+/// release are included.
 pub fn is_copied(key: &str) -> bool {
     Table::of(key).is_none_or(|(table, _)| table.on_copy() == OnCopy::Copied)
 }
 
-/// The tenant that a key is charged to. `None` if only super users or the broker write it.
+/// Returns the tenant that is charged for a key's memory, or `None` if only super users or the
+/// broker write that key.
 pub fn charged_tenant(key: &str) -> Option<&str> {
     let (table, name) = Table::of(key)?;
     let mut parts = name.split('/');
@@ -210,12 +222,12 @@ pub fn charged_tenant(key: &str) -> Option<&str> {
     }
 }
 
-/// Some keys of one table.
+/// A set of metadata keys within one table.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub enum KeySet {
-    /// This key.
+    /// A single key.
     One(String),
-    /// All that begin with this.
+    /// All keys that start with this prefix.
     Below(String),
 }
 
@@ -223,8 +235,9 @@ fn collect<S: IntoIterator<Item = KeySet>>(of: impl Fn(Table) -> S) -> Vec<KeySe
     Table::ALL.iter().copied().flat_map(of).collect()
 }
 
-/// The keys that go with a topic, by its full name without a partition. A scalable topic's layout
-/// is last: while it exists, no ordinary topic takes the name.
+/// Returns the keys to delete with a topic, given its full name without a partition suffix. A
+/// scalable topic's layout comes last, because the layout prevents an ordinary topic from taking
+/// the name.
 pub fn of_topic(topic: &str) -> Vec<KeySet> {
     let path = topic.strip_prefix("persistent://");
     collect(|table| match table.owner() {
@@ -235,7 +248,7 @@ pub fn of_topic(topic: &str) -> Vec<KeySet> {
     })
 }
 
-/// The keys of a table that belong to the topics and packages of `tenant/namespace`.
+/// Returns the keys in `table` that belong to the topics and packages of `tenant/namespace`.
 pub fn in_namespace(table: Table, namespace: &str) -> Vec<KeySet> {
     let of_domain = |domain| KeySet::Below(table.below(format_args!("{domain}/{namespace}")));
     match table.owner() {
@@ -247,14 +260,14 @@ pub fn in_namespace(table: Table, namespace: &str) -> Vec<KeySet> {
     }
 }
 
-/// The keys that go with a namespace. Its own is last.
+/// Returns the keys to delete with a namespace. The namespace's own key comes last.
 pub fn of_namespace(namespace: &str) -> Vec<KeySet> {
     let mut all = collect(|table| in_namespace(table, namespace));
     all.push(KeySet::One(Table::Namespace.key(namespace)));
     all
 }
 
-/// The keys that go with a cluster. Its own is last.
+/// Returns the keys to delete with a cluster. The cluster's own key comes last.
 pub fn of_cluster(cluster: &str) -> Vec<KeySet> {
     collect(|table| match table.owner() {
         KeyOwner::Cluster => Some(KeySet::One(table.key(cluster))),

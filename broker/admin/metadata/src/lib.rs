@@ -1,5 +1,5 @@
-//! The model of the metadata store: its keys, and the policies in its documents. Engine and admin
-//! API both ask it.
+//! The data model of the metadata store: its keys, and the policies in its JSON documents. Both the
+//! engine and the admin API use this crate.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -12,7 +12,8 @@ use serde_json::Value;
 
 pub use self::keys::Table;
 
-/// The JSON object that a key holds. A change keeps the fields that this version does not know.
+/// The JSON object stored under a metadata key. Changes preserve the fields that this version does
+/// not know.
 pub type Document = serde_json::Map<String, Value>;
 
 /// Sets or removes a field, and returns its old value.
@@ -23,7 +24,8 @@ pub fn set_field(document: &mut Document, field: &str, value: Option<Value>) -> 
     }
 }
 
-/// The same for a member of a field that is an object. The field is removed with its last member.
+/// Sets or removes a member of the object in `field`, and returns its old value. The field is
+/// removed along with its last member.
 pub fn set_member(
     document: &mut Document,
     field: &str,
@@ -41,7 +43,7 @@ pub fn set_member(
     old
 }
 
-/// The members of a field that is an object.
+/// Returns the members of the object in `field`, or nothing if the field is not an object.
 fn members<'a>(
     document: &'a Document,
     field: &str,

@@ -1,23 +1,26 @@
-//! What a restore changes in the metadata, so that nobody takes the restored state for the lost one.
+//! The metadata changes that a restore makes, so that clients and other clusters do not mistake the
+//! restored state for the lost state.
 
 use serde_json::{Value, json};
 
 use crate::{Document, Table};
 
-/// The field of a namespace by which other clusters notice that it was restored or made anew.
+/// The namespace field by which other clusters detect that the namespace was restored or recreated.
 pub const INCARNATION: &str = "incarnation";
 
-/// The new value of a key, if it gets one. `floor` is above all numbers that the lost state may have used.
+/// Returns a key's new value after a restore, or `None` if the key is unchanged. `floor` is greater
+/// than any epoch or segment id that the lost state may have used.
 pub fn value(key: &str, stored: &[u8], floor: u64) -> Option<String> {
     let (table @ (Table::Namespace | Table::Scalable), _) = Table::of(key)? else {
         return None;
     };
-    // An unreadable one stays as it is, for a repair.
+    // Leave an unparsable value unchanged, for a later repair.
     let mut document: Document = serde_json::from_slice(stored).ok()?;
     if table == Table::Namespace {
         document.remove(INCARNATION)?;
     } else {
-        // Stream consumers ignore a lower epoch than they have seen, and clients remember the segments that they have finished.
+        // Raise the epoch and the next segment id: stream consumers ignore an epoch lower than one
+        // they have seen, and clients remember the segments that they have finished.
         for field in ["epoch", "next_id"] {
             let number = document.get_mut(field)?;
             *number = json!(number.as_u64()?.max(floor));

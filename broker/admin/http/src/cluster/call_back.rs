@@ -1,8 +1,9 @@
-//! A new broker is ready, and gets shards, once another one has called it,
-//! so a wrong certificate or address stops a rollout.
+//! Reachability check for new brokers. A new broker becomes ready, and is assigned shards, only
+//! after another broker has successfully called it, so a wrong certificate or address stops a
+//! rollout.
 //!
-//! It then stays ready: a later fault may be the others', and must not take all brokers out of service. The leader has
-//! nobody to wait for.
+//! The broker then stays ready, because a later failure may be the other brokers' fault and must
+//! not take all brokers out of service. The leader is ready without being called.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,25 +18,27 @@ use vela_engine::cluster::BrokerId;
 
 use super::peers::Peers;
 
-/// The call with the caller's id. Its answer is why that broker cannot be called, if so.
+/// Name of the inter-broker call that asks a peer to call back. The request holds the caller's id.
+/// The response is the error, if the caller is unreachable.
 pub(super) const CALL_BACK: &str = "call-back";
-/// The call that does nothing.
+/// Name of the inter-broker call that does nothing but test reachability.
 pub(super) const PING: &str = "ping";
-/// Within the time-out of the chart's probe.
+/// Timeout of the reachability check. Shorter than the timeout of the Helm chart's probe.
 const LIMIT: Duration = Duration::from_secs(4);
 
-/// Between two calls to a new member that does not answer.
+/// Delay between calls to a new cluster member that does not respond.
 const PAUSE: Duration = Duration::from_millis(100);
 const LONG_PAUSE: Duration = Duration::from_secs(1);
-/// Such a member is logged after this time, and then called less often.
+/// Time after which an unresponsive new member is logged, and then called less often.
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// Whether this broker has been called.
+/// Records whether another broker has successfully called this broker.
 #[derive(Default)]
 pub(crate) struct CallBack(OnceCell<()>);
 
 impl CallBack {
-    /// Asks for a call, unless one has come. Concurrent probes take turns.
+    /// Returns whether a peer has called this broker, and requests such a call if none has.
+    /// Concurrent probes wait for each other.
     pub(crate) async fn has_come(&self, peers: &Peers) -> bool {
         let deadline = Instant::now() + LIMIT;
         let outcome = timeout_at(deadline, self.0.get_or_try_init(|| ask(peers, deadline))).await;
@@ -52,7 +55,7 @@ async fn ask(peers: &Peers, deadline: Instant) -> Result<(), String> {
     for id in map.brokers.iter().map(|it| it.id).filter(|id| *id != me) {
         calls.push(Box::pin(async move {
             match peers.call(id, CALL_BACK, &me, deadline).await {
-                // An earlier release does not know the call.
+                // Treat as success: earlier releases do not support this call.
                 Err(CallError::Answered(error)) if error.kind() == ErrorKind::Unsupported => Ok(()),
                 outcome => outcome.unwrap_or_else(|error| Err(error.to_string())),
             }
@@ -74,7 +77,7 @@ async fn ping(peers: &Peers, broker: BrokerId) -> Result<(), String> {
         .call(broker, PING, &(), Instant::now() + LIMIT / 2)
         .await
     {
-        // An earlier release does not know the call.
+        // Treat as success: earlier releases do not support this call.
         Err(CallError::Answered(error)) if error.kind() == ErrorKind::Unsupported => {}
         outcome => outcome.map_err(|error| error.to_string())?,
     }
@@ -82,7 +85,7 @@ async fn ping(peers: &Peers, broker: BrokerId) -> Result<(), String> {
     Ok(())
 }
 
-/// Calls each new member until it answers.
+/// Calls each new cluster member until that member responds.
 pub(crate) async fn call_new_members(peers: Arc<Peers>) {
     let mut known = BTreeSet::new();
     loop {

@@ -1,4 +1,4 @@
-//! The calls that a broker answers for its peers. Each concerns this broker alone.
+//! Server side of inter-broker calls. Each call reads or changes only the local broker.
 
 use super::peers::{
     CALLS, CONNECTION_WINDOW, MESSAGE_MAX, PING_INTERVAL, PING_TIMEOUT, STREAM_WINDOW, TUNNELS,
@@ -24,7 +24,7 @@ use vela_control::engine_calls;
 use vela_control::forward::{self, ShardCall};
 use vela_engine::admin::Answer;
 
-/// Answers a call by its name.
+/// Runs the handler of the inter-broker call `name`.
 async fn dispatch(api: &ApiState, name: &str, body: &[u8]) -> ApiResult {
     match name {
         SHARD | FENCED_SHARD => answer_of_shard(api, shard_call(name, body)?).await,
@@ -105,7 +105,8 @@ async fn answer(api: ApiState, request: Request<Incoming>) -> ApiResult {
     admission::charged(pool, api.owner(), is_repeatable, respond).await
 }
 
-/// The outermost middleware of a broker in a cluster.
+/// Middleware that accepts connections from peer brokers. In a cluster, this is the outermost
+/// middleware.
 pub(crate) async fn accept(api: ApiState, request: Request<Body>, next: Next) -> Response {
     super::handshake::accept(api, request, next, |api, stream| {
         Box::pin(serve(api, stream))
@@ -113,7 +114,7 @@ pub(crate) async fn accept(api: ApiState, request: Request<Body>, next: Next) ->
     .await
 }
 
-/// Serves the connection of a peer that has proven that it is one.
+/// Serves the HTTP/2 connection of an authenticated peer broker.
 async fn serve(api: ApiState, stream: Upgraded) {
     let service = service_fn(move |request| {
         let answer = answer(api.clone(), request);
@@ -122,7 +123,7 @@ async fn serve(api: ApiState, stream: Upgraded) {
     let outcome = http2::Builder::new(TokioExecutor::new())
         .timer(TokioTimer::new())
         .max_concurrent_streams(CALLS + TUNNELS)
-        // A peer cancels many calls at once when one of a batch fails.
+        // A peer cancels many calls at once when one call of a batch fails.
         .max_pending_accept_reset_streams((CALLS + TUNNELS) as usize)
         .max_local_error_reset_streams(None)
         .initial_stream_window_size(STREAM_WINDOW)

@@ -1,7 +1,8 @@
-//! The rates of resource groups hold for the whole cluster, approximately.
+//! Enforces resource group rate limits approximately across the whole cluster.
 //!
-//! Every broker has a group's full rate. A broker that uses it asks the others what they have used, and takes that out
-//! of its own tokens. It always keeps an equal share, so that no broker starves another.
+//! Each broker's token bucket refills at the group's full rate. A broker that uses the group asks
+//! its peers for their usage, and deducts that from its own tokens. A broker always keeps an equal
+//! share of the rate, so that no broker starves another.
 
 use super::peers::Peers;
 use crate::ApiState;
@@ -12,11 +13,12 @@ use tokio::time::{Instant, sleep};
 use vela_engine::admin::{Answer, GroupCharge, GroupUsage, Request};
 use vela_engine::cluster::BrokerId;
 
-/// The call for a peer's [`Counters`].
+/// Name of the inter-broker call that returns a peer's resource group [`Counters`].
 pub(super) const GROUP_USAGE: &str = "group-usage";
-/// The pause between two exchanges, and the time that a peer has to answer. What it has used is otherwise not charged.
+/// Interval between usage exchanges, and the timeout for a peer's response. The usage of a peer
+/// that times out is not charged.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// The pause while this broker has used no group that has a rate.
+/// Polling interval while this broker has not used any rate-limited resource group.
 const IDLE: Duration = Duration::from_secs(1);
 
 type Counters = BTreeMap<String, GroupUsage>;
@@ -36,7 +38,8 @@ pub(super) async fn own_usage(api: &ApiState) -> Result<Counters, ApiError> {
     Ok(all)
 }
 
-/// Runs for as long as the server does. The embedded broker has nothing to do.
+/// Periodically charges the peers' resource group usage to this broker, until the server stops.
+/// Returns immediately on a single broker.
 pub(crate) async fn share(api: ApiState) {
     let Some(peers) = &api.peers else {
         return;
@@ -50,7 +53,7 @@ pub(crate) async fn share(api: ApiState) {
         }
         let now = (Instant::now(), usage_of(peers).await);
         let charges = Request::ChargeGroups(charges(&last.1, &now.1, now.0 - last.0));
-        // All cores share the tokens.
+        // All cores share the token buckets, so charging one core is enough.
         if api.cores.ask_core(0, charges).await.is_err() {
             tracing::debug!("the usage of resource groups on other brokers was not charged");
         }
@@ -69,7 +72,8 @@ async fn usage_of(peers: &Peers) -> BTreeMap<BrokerId, Counters> {
         .collect()
 }
 
-/// The growth of the counters of the brokers that have answered both times.
+/// Returns the increase of each group's usage counters, summed over the brokers that responded to
+/// both queries.
 fn charges(
     before: &BTreeMap<BrokerId, Counters>,
     now: &BTreeMap<BrokerId, Counters>,
@@ -95,7 +99,7 @@ fn charges(
                 .zip(&mut charge.brokers)
                 .zip(counters)
             {
-                // A counter falls when its rate is set anew.
+                // A counter can decrease, because it restarts when its rate limit is set again.
                 *used += now.saturating_sub(before);
                 *brokers += u64::from(*now > before);
             }

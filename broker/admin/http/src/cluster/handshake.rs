@@ -1,12 +1,13 @@
-//! How two brokers know each other: an HTTP upgrade on the web port, in which both prove that they have the secret.
+//! Mutual authentication of brokers: an HTTP upgrade on the web port, in which both brokers prove
+//! that they know the cluster secret.
 //!
-//! 1. The caller sends a random number, and its signature.
-//! 2. The called broker answers 101 with a random number of its own, and signs both.
-//! 3. The caller signs both too. So a recorded request is of no use.
+//! 1. The caller sends a nonce and a signature of that nonce.
+//! 2. The called broker responds with 101 and its own nonce, and signs both nonces.
+//! 3. The caller also signs both nonces, so a recorded request cannot be replayed.
 //!
-//! A signature is an HMAC that also covers its step and the id of the called broker, so it cannot be passed on to
-//! another broker. The secret itself is never sent. The connection then speaks HTTP/2, with routes that clients never
-//! reach.
+//! A signature is an HMAC that also covers the handshake step and the called broker's id, so it
+//! cannot be relayed to another broker. The secret itself is never sent. The connection then
+//! switches to HTTP/2, with routes that clients cannot reach.
 
 use super::Cluster;
 use super::peers::Peers;
@@ -33,9 +34,9 @@ use vela_security::unauthenticated::TIMEOUT;
 
 const PATH: &str = "/vela/peer";
 const PROTOCOL: &str = "vela-peer/1";
-/// The header with a random number and a signature, in base64.
+/// The HTTP header that carries a nonce and a signature, in base64.
 const PROOF: &str = "x-vela-peer-proof";
-/// Bytes of a random number, and of a signature.
+/// Length of a nonce, and of a signature, in bytes.
 const SIZE: usize = 32;
 
 pub(crate) type Fault = Box<dyn Error + Send + Sync>;
@@ -48,7 +49,7 @@ enum Step {
     Confirm = 3,
 }
 
-/// What both brokers sign.
+/// The handshake data that both brokers sign, with the signing key.
 struct Transcript {
     key: hmac::Key,
     called: BrokerId,
@@ -73,12 +74,12 @@ impl Transcript {
         hmac::sign(&self.key, &self.text(step))
     }
 
-    /// Compares in constant time.
+    /// Verifies a signature in constant time.
     fn is_signed(&self, step: Step, signature: &[u8]) -> bool {
         hmac::verify(&self.key, &self.text(step), signature).is_ok()
     }
 
-    /// Adds a new random number, and returns the value of [`PROOF`].
+    /// Adds a fresh nonce to the transcript, and returns the value for the [`PROOF`] header.
     fn prove(&mut self, step: Step) -> Result<String, Fault> {
         let mut nonce = Nonce::default();
         let drawn = SystemRandom::new().fill(&mut nonce);
@@ -87,7 +88,7 @@ impl Transcript {
         Ok(BASE64_STANDARD.encode([&nonce, self.sign(step).as_ref()].concat()))
     }
 
-    /// Adds the other side's random number, and checks its signature.
+    /// Adds the peer's nonce to the transcript, and verifies the peer's signature.
     fn is_proven(&mut self, step: Step, headers: &HeaderMap) -> bool {
         let proof = headers.get(PROOF);
         let proof = proof.and_then(|text| BASE64_STANDARD.decode(text).ok());
@@ -99,7 +100,7 @@ impl Transcript {
     }
 }
 
-/// Connects to a peer's web port, with TLS if it has that.
+/// Connects to a peer's web port and performs the handshake. Uses TLS if the peer has a TLS port.
 pub(super) async fn connect(
     cluster: &Cluster,
     peer: &Peer,
@@ -122,7 +123,8 @@ pub(super) async fn connect(
     upgrade(cluster, peer, stream).await
 }
 
-/// The authorities that the broker trusts as a client, without a certificate of its own.
+/// Returns TLS options with the CA certificates that the broker trusts as a client, and no client
+/// certificate.
 pub(crate) fn trusted(settings: &Settings) -> TlsOptions {
     let own = settings.broker_client_trust_certs_file_path.as_ref();
     match own.or(settings.tls_trust_certs_file_path.as_ref()) {
@@ -131,7 +133,8 @@ pub(crate) fn trusted(settings: &Settings) -> TlsOptions {
     }
 }
 
-/// The files are read for each connection, so renewed ones are used.
+/// Returns the TLS options for connecting to a peer. The files are read for each connection, so
+/// renewed certificates take effect.
 fn tls_options(settings: &Settings) -> TlsOptions {
     let mut options = trusted(settings);
     if settings.tls_require_trusted_client_cert_on_connect
@@ -176,10 +179,10 @@ async fn upgrade(
     tokio::try_join!(exchange, driven).map(|(stream, ())| stream)
 }
 
-/// What serves the connection of a peer.
+/// The function that serves an authenticated peer connection.
 type ServePeer = fn(ApiState, hyper::upgrade::Upgraded) -> BoxFuture<'static, ()>;
 
-/// Takes the connections of peers, and passes other requests on.
+/// Handles handshake requests from peer brokers, and passes all other requests to `next`.
 pub(super) async fn accept(
     api: ApiState,
     request: Request,
@@ -214,7 +217,8 @@ fn admit(api: ApiState, peers: &Peers, mut request: Request, serve: ServePeer) -
     let permit = request.extensions().get::<ConnectionPermit>().cloned();
     let upgraded = hyper::upgrade::on(&mut request);
     let confirmed = async move {
-        // Once it is known to be a peer's, the connection does not count among those of clients.
+        // Hold the connection permit only during the handshake. An authenticated peer does not
+        // count toward the client connection limit.
         let _permit = permit;
         let (mut stream, mut signature) = (TokioIo::new(upgraded.await?), [0; SIZE]);
         stream.read_exact(&mut signature).await?;

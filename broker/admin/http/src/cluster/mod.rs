@@ -1,6 +1,7 @@
-//! A broker among others: calls between brokers, and the routes that only a cluster has.
+//! Cluster support in the HTTP server: inter-broker calls and cluster-only routes.
 //!
-//! Any broker answers any request. What only the owner of a shard knows is asked of it, and nobody is redirected.
+//! Any broker can handle any request. Data that only a shard's owner has is fetched from that
+//! owner, so clients are never redirected.
 
 pub(crate) mod call_back;
 pub(crate) mod calls;
@@ -19,46 +20,48 @@ use tokio::sync::watch;
 use vela_cluster::Status;
 use vela_engine::cluster::{BrokerId, ClusterMap};
 
-/// How long a health check, a scrape or a diagnosis waits for the node.
+/// Time that a health check, metrics scrape or diagnosis waits for the local cluster node's status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the HTTP server knows of its cluster.
+/// The HTTP server's view of the cluster.
 #[derive(Clone)]
 pub struct Cluster {
-    /// The live brokers, and the owners of the shards.
+    /// The live brokers and the owner of each shard.
     pub map: watch::Receiver<Arc<ClusterMap>>,
-    /// This broker's node.
+    /// Handle to this broker's cluster node, which manages its lease, journal and shards.
     pub node: vela_cluster::Handle,
-    /// Random bytes that all brokers share, and by which they know each other.
+    /// A random secret that all brokers share and use to authenticate each other.
     pub secret: Arc<[u8]>,
 }
 
 impl Cluster {
-    /// The current map.
+    /// Returns the current cluster map.
     pub(crate) fn now(&self) -> Arc<ClusterMap> {
         Arc::clone(&self.map.borrow())
     }
 
-    /// The condition of this broker's node, or why it is not known.
+    /// Returns the status of this broker's cluster node, or the reason why the status is
+    /// unavailable.
     pub(crate) async fn status(&self) -> Result<Status, String> {
         let status = tokio::time::timeout(STATUS_TIMEOUT, self.node.status()).await;
         status.unwrap_or_else(|_| Err("its thread for the cluster does not answer".to_owned()))
     }
 
-    /// Whether this broker is the oldest.
+    /// Returns whether this broker is the leader, that is, the oldest live broker.
     pub(crate) fn is_leader(&self) -> bool {
         let map = self.now();
         map.brokers.first().is_some_and(|first| first.id == map.me)
     }
 
-    /// Completes when the members are others than at the time of this call.
+    /// Returns a future that completes when the set of brokers differs from the set at the time of
+    /// this call.
     pub(crate) fn members_changed(&self) -> impl Future<Output = ()> {
         let ids = |map: &ClusterMap| Vec::from_iter(map.brokers.iter().map(|each| each.id));
         let before = ids(&self.now());
         self.until(move |map| ids(map) != before)
     }
 
-    /// Returns when a broker is no longer a member.
+    /// Waits until `broker` is no longer a cluster member.
     async fn left(&self, broker: BrokerId) {
         self.until(|map| map.peer(broker).is_none()).await;
     }
@@ -66,15 +69,17 @@ impl Cluster {
     pub(crate) async fn until(&self, holds: impl Fn(&ClusterMap) -> bool) {
         let mut map = self.map.clone();
         if map.wait_for(|map| holds(map)).await.is_err() {
-            // The node has ended, and the process will.
+            // The cluster node has stopped, and the process is about to exit.
             std::future::pending().await
         }
     }
 }
 
-/// Brings the broker's copy of the metadata up to date. Returns whether a refused request may now have another outcome.
+/// Brings the broker's metadata replica up to date. Returns whether retrying a rejected request may
+/// now give a different result.
 ///
-/// False for a single broker, and if the store is unavailable: reads and diagnoses must then keep working from the copy.
+/// Returns false on a single broker, and when the metadata store is unavailable. Reads and
+/// diagnoses must then keep working from the replica.
 pub(crate) async fn sync_metadata(api: &ApiState) -> bool {
     match &api.peers {
         Some(peers) => peers.cluster.node.sync_metadata().await,
@@ -82,7 +87,7 @@ pub(crate) async fn sync_metadata(api: &ApiState) -> bool {
     }
 }
 
-/// The name of the broker that has this map.
+/// Returns the local broker's name from the cluster map.
 pub(crate) fn own_name(map: &ClusterMap) -> &str {
     map.peer(map.me).map_or("", |me| &me.name)
 }

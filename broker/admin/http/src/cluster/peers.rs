@@ -1,8 +1,10 @@
-//! Calls to other brokers. Each peer has one HTTP/2 connection, which is made by the first call and kept alive.
+//! Client side of inter-broker calls. There is one HTTP/2 connection per peer, opened by the first
+//! call and kept alive.
 //!
-//! A call has a name, a JSON request and a JSON answer; `calls.rs` has the other end. Whoever answers a call must not
-//! take the lock of changes, or wait for what is held during calls to peers: then brokers that call each other cannot deadlock.
-//! The names of REST producers are the exception: all brokers lock them in the same order.
+//! A call has a name, a JSON request and a JSON response. `calls.rs` has the server side. To
+//! prevent deadlocks between brokers that call each other, a call handler must not take the
+//! metadata lock, or wait for anything that is held during calls to peers. The locks on REST
+//! producer names are the exception: all brokers acquire them in the same order.
 
 use super::Cluster;
 use super::handshake::{self, Fault};
@@ -30,49 +32,58 @@ use vela_engine::cluster::{BrokerId, Peer};
 use vela_limiter::Owner;
 use vela_net::Progress;
 
-/// The call with a request to a shard, and the same with the intent whose step it is.
+/// Names of the inter-broker calls that forward a shard request: without, and with, the fencing
+/// token of a multi-step operation.
 pub(crate) const SHARD: &str = "shard";
 pub(crate) const FENCED_SHARD: &str = "fenced-shard";
-/// The call for the topics of shards.
+/// Name of the inter-broker call that lists the topics of shards.
 pub(crate) const INVENTORY: &str = "inventory";
-/// The call with a list of namespaces. Its answer has the count and the sum of each.
+/// Name of the inter-broker call that returns the topic count and name checksum of each given
+/// namespace.
 pub(crate) const TALLIES: &str = "tallies";
 
-/// Calls to one peer at once. Further ones wait, within their own time limit.
+/// Maximum number of concurrent calls to one peer. Further calls wait until their own deadline.
 pub(super) const CALLS: u32 = 256;
-/// Connections of WebSockets and REST requests to one peer, and their locks there. Further ones are refused.
+/// Maximum number of tunnels to one peer, for WebSocket and REST connections and their locks.
+/// Further tunnels are rejected.
 pub(super) const TUNNELS: u32 = 8192;
-/// Bytes of a request or an answer. A larger one fails its call.
+/// Maximum size of a request or response in bytes. A larger message fails the call.
 pub(super) const MESSAGE_MAX: usize = 128 << 20;
-/// Bytes of one call or tunnel that may be under way unread. Then its sender waits.
+/// HTTP/2 flow control window of one call or tunnel. The sender waits once this many bytes are
+/// unread.
 pub(super) const STREAM_WINDOW: u32 = 128 << 10;
-/// The windows of all streams together, so that a tunnel that is not read holds up no other stream.
+/// HTTP/2 connection window. Equals the sum of all stream windows, so that an unread tunnel blocks
+/// no other stream.
 pub(super) const CONNECTION_WINDOW: u32 = (CALLS + TUNNELS) * STREAM_WINDOW;
-/// A quiet connection is tested this often, and closed if the peer does not answer within [`PING_TIMEOUT`].
+/// Interval between pings on an idle connection. The connection is closed if the peer does not
+/// respond within [`PING_TIMEOUT`].
 pub(super) const PING_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// After so long without a byte, new calls get a new connection. Those under way stay, as the old one may only be slow.
+/// If a connection is silent for this long, new calls use a new connection. Calls in flight stay on
+/// the old connection, which may only be slow.
 const SILENCE: Duration = Duration::from_secs(3);
-/// How long connecting and the handshakes may make no progress.
+/// Maximum time without progress while connecting and during the handshakes.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// After a failure to connect, calls fail at once for so long.
+/// After a failed connection attempt, calls fail immediately for this long.
 const CONNECT_PAUSE: Duration = Duration::from_millis(100);
 
-/// A CONNECT stream to a peer, and its place among the [`TUNNELS`], which must be kept as long.
+/// An HTTP/2 CONNECT stream to a peer, with its permit from the [`TUNNELS`] limit. The permit must
+/// be held as long as the stream.
 pub(crate) type PeerStream = (TokioIo<Upgraded>, OwnedSemaphorePermit);
 
-/// The other brokers of the cluster.
+/// Client for calls to the other brokers of the cluster.
 pub(crate) struct Peers {
     pub(crate) cluster: Cluster,
     pub(crate) call_back: super::call_back::CallBack,
     broker: Arc<dyn Broker>,
     links: Mutex<BTreeMap<BrokerId, Arc<Link>>>,
-    /// Answers on their way to peers and from peers. In one pool, two brokers could wait for each other to read.
+    /// Memory pools for responses sent to peers and received from peers. With a single pool, two
+    /// brokers could deadlock, each waiting for the other to read.
     pub(super) outgoing: MemoryPool,
     incoming: MemoryPool,
 }
 
-/// The way to one peer.
+/// The connection to one peer broker, with its concurrency limits.
 pub(super) struct Link {
     pub(super) peer: Peer,
     connection: tokio::sync::Mutex<Connection>,
@@ -83,7 +94,7 @@ pub(super) struct Link {
 enum Connection {
     None,
     Open(SendRequest<Body>, Progress),
-    /// When and why connecting has failed.
+    /// The time and the error of the last failed connection attempt.
     Failed(Instant, String),
 }
 
@@ -99,7 +110,7 @@ impl Link {
         CallError::Lost(format!("Broker {} did not answer: {why}", self.peer.name))
     }
 
-    /// The body of a response, or the error that it stands for.
+    /// Returns the body of a successful response, or converts an error response to a [`CallError`].
     pub(super) async fn body(
         &self,
         response: Response<Incoming>,
@@ -132,7 +143,8 @@ impl Peers {
         }
     }
 
-    /// Calls `name` at another broker. It fails at the deadline, and as soon as that broker is no longer a member.
+    /// Makes the call `name` to another broker. Fails at the deadline, or as soon as that broker
+    /// leaves the cluster.
     pub(crate) async fn call<A: DeserializeOwned>(
         &self,
         to: BrokerId,
@@ -144,7 +156,7 @@ impl Peers {
             .await
     }
 
-    /// The same within the shares of `owner`.
+    /// Like [`Self::call`], but charges the call to `owner`'s share of the resource pools.
     pub(crate) async fn call_for<A: DeserializeOwned>(
         &self,
         owner: Owner,
@@ -160,7 +172,8 @@ impl Peers {
         let request = Request::post(format!("http://peer/{name}")).body(body.into());
         let request = request.map_err(|error| link.not_sent(error))?;
         let response = self.send(&link, request, deadline).await?;
-        // The text is held twice while its frames are joined, and once beside what is read from it.
+        // Reserve twice the body size: the body is held twice while its frames are joined, and
+        // later once alongside the parsed value.
         let bytes = 2 * response.body().size_hint().lower();
         let _lease = self
             .incoming
@@ -177,7 +190,8 @@ impl Peers {
         })
     }
 
-    /// Makes the same call at all other brokers at once. The outcomes are in the order of the map.
+    /// Makes the same call to all other brokers concurrently. The results are in the order of the
+    /// cluster map.
     pub(crate) async fn call_all<A: DeserializeOwned>(
         &self,
         name: &str,
@@ -193,7 +207,7 @@ impl Peers {
         futures_util::future::join_all(calls).await
     }
 
-    /// Opens a stream to another broker. The header says what it is for.
+    /// Opens a CONNECT stream to another broker. The header identifies the stream's purpose.
     pub(crate) async fn stream(
         &self,
         to: BrokerId,
@@ -238,7 +252,7 @@ impl Peers {
         Ok(link)
     }
 
-    /// Sends a request, and waits for the head of its response.
+    /// Sends a request to a peer and waits for the response headers.
     pub(super) async fn send(
         &self,
         link: &Link,
@@ -312,8 +326,8 @@ impl Peers {
     }
 }
 
-/// Runs the tasks of a connection until its peer leaves the cluster. A peer that is frozen then fails its calls and
-/// tunnels at once, and they go to the next owner.
+/// Executor that runs a connection's tasks until the peer leaves the cluster. Calls and tunnels to
+/// a frozen peer then fail immediately, and can move to the shard's next owner.
 #[derive(Clone)]
 struct UntilLeft(Cluster, BrokerId);
 

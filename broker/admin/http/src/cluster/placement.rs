@@ -1,6 +1,7 @@
-//! The routes that tell which broker has what, and that move shards between brokers.
+//! Routes that report shard placement and move shards between brokers.
 //!
-//! A shard has topics of all namespaces. So bundles have no owner, and namespaces cannot be confined to some brokers.
+//! A shard contains topics of all namespaces. Bundles therefore have no owner, and namespaces
+//! cannot be isolated on particular brokers.
 
 use super::own_name;
 use super::peers::Peers;
@@ -25,15 +26,17 @@ use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::message::CoreId;
 use vela_metadata::Table;
 
-/// The call for the bundles in which a broker has topics.
+/// Name of the inter-broker call that lists the bundles in which a broker has topics.
 pub(super) const BUNDLES: &str = "bundles";
-/// The call for the core of each shard that a broker has.
+/// Name of the inter-broker call that returns the core of each shard that a broker owns.
 pub(super) const CORES: &str = "cores";
-/// How long the list of shards waits for a peer's cores. It is served without them.
+/// Time that the shard list waits for a peer's core assignments. After the timeout, the list is
+/// returned without them.
 const CORES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Seconds that a request waits for its moves. Then it gets 504, and those that have begun go on.
+/// Seconds that a request waits for its shard moves. After that, the response is 504, and moves
+/// that have started continue.
 const MOVE_SECONDS: u64 = 25;
-/// Shards that one request moves at once. Further ones wait.
+/// Number of shards that one request moves concurrently. Further shards wait.
 const MOVES: usize = 8;
 
 const SHARD_OF_TOPIC: &str = "/lookup/v2/topic/{domain}/{tenant}/{namespace}/{topic}/shard";
@@ -66,7 +69,8 @@ fn peers(api: &ApiState) -> Result<&Peers, ApiError> {
     peers.ok_or_else(|| not_found("This broker is part of no cluster"))
 }
 
-/// The live broker of this name. Pulsar's tools may put a scheme before it.
+/// Returns the id of the live broker with this name. Ignores a URL scheme, which Pulsar's tools may
+/// prepend.
 fn broker_named(map: &ClusterMap, name: &str) -> Result<BrokerId, ApiError> {
     let name = name.split_once("://").map_or(name, |(_, rest)| rest);
     let found = map.brokers.iter().rfind(|each| each.name == name);
@@ -81,7 +85,7 @@ fn part<'a>(Path(names): &'a Names, name: &str) -> &'a str {
     names.get(name).map_or("", String::as_str)
 }
 
-/// The brokers, oldest first, each with the number of its shards.
+/// Returns the brokers as JSON, oldest first, each with its number of shards.
 pub(crate) fn brokers_json(map: &ClusterMap) -> Vec<Value> {
     let rows = map.brokers.iter().enumerate().map(|(index, broker)| {
         let owned = map.shards.iter().filter(|it| it.owner == Some(broker.id));
@@ -93,7 +97,8 @@ pub(crate) fn brokers_json(map: &ClusterMap) -> Vec<Value> {
     rows.collect()
 }
 
-/// The owner and the move of each shard. `rates` has the bytes that each writes in a second, as far as known.
+/// Returns each shard's owner and pending move as JSON. `rates` holds each shard's write rate in
+/// bytes per second, where known.
 pub(crate) fn shards_json(map: &ClusterMap, rates: &[u64]) -> Vec<Value> {
     let rows = (0..).zip(&map.shards).map(|(shard, placement)| {
         let next = placement.next.and_then(|next| map.peer(next));
@@ -111,7 +116,7 @@ pub(super) fn own_cores(api: &ApiState) -> BTreeMap<u32, CoreId> {
     here.map(|shard| (shard, routing.owner(shard))).collect()
 }
 
-/// The core of each shard that is loaded, by broker.
+/// Returns the core of each loaded shard, by broker.
 pub(crate) async fn cores(
     api: &ApiState,
     peers: &Peers,
@@ -126,7 +131,7 @@ pub(crate) async fn cores(
         .collect()
 }
 
-/// The answer to `GET /admin/v2/brokers/shards`.
+/// Builds the response to `GET /admin/v2/brokers/shards`.
 pub(crate) async fn list(api: &ApiState, peers: &Peers) -> Value {
     let (cores, status) = tokio::join!(cores(api, peers), peers.cluster.status());
     let map = peers.cluster.now();
@@ -142,14 +147,15 @@ pub(crate) async fn list(api: &ApiState, peers: &Peers) -> Value {
     })
 }
 
-/// The number of a topic's shard, whether or not the topic exists.
+/// Returns the number of a topic's shard, whether or not the topic exists.
 async fn shard_of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
     Ok(response::value(
         &target.name.shard(api.cores.routing.shards()).into(),
     ))
 }
 
-/// Responds when the named broker owns the shard; without a name, the least loaded other one.
+/// Moves a shard to the named broker, or to the least loaded other broker if none is named.
+/// Responds once that broker owns the shard.
 async fn move_shard(api: ApiState, names: Names) -> ApiResult {
     let peers = peers(&api)?;
     let shard = shards::number(&api, part(&names, "shard"))?;
@@ -182,8 +188,8 @@ async fn move_shards(
     }
 }
 
-/// Moves the shards of a bundle's topics to `destinationBroker`, with all their other topics. The embedded broker
-/// ignores the parameter.
+/// Moves the shards that hold a bundle's topics to `destinationBroker`, including all other topics
+/// in those shards. A single broker ignores the parameter.
 pub(crate) async fn move_to_destination(
     api: &ApiState,
     params: &Params,
@@ -211,8 +217,8 @@ pub(super) async fn own_bundles(api: &ApiState) -> Result<Vec<String>, ApiError>
     Ok(load::bundles(api).await?.0.into_keys().collect())
 }
 
-/// The bundles in which the broker has a topic. Several brokers may list the same one.
-/// The embedded broker has whatever name it is reached by.
+/// Lists the bundles in which a broker has at least one topic. Several brokers may list the same
+/// bundle. A single broker accepts any broker name.
 pub(crate) async fn owned_namespaces(api: ApiState, names: Names) -> ApiResult {
     check_cluster(&api, &names).await?;
     let bundles: Vec<String> = match &api.peers {

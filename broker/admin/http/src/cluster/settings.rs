@@ -1,5 +1,5 @@
-//! The leader compares the settings of all brokers whenever one comes or goes. It keeps their differences for the
-//! diagnosis, and brings the cluster's record up to date.
+//! The leader compares the settings of all brokers whenever a broker joins or leaves. The leader
+//! keeps the differences for diagnostics, and updates the cluster's stored settings record.
 
 use super::own_name;
 use super::peers::Peers;
@@ -9,11 +9,12 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use vela_config::record::{self, Profile, Record};
 
-/// The call for a peer's [`Profile`].
+/// Name of the inter-broker call that returns a peer's settings [`Profile`].
 pub(super) const PROFILE: &str = "settings";
-/// How long a peer may take to answer it.
+/// Timeout for a peer to return its settings.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// The pause before a comparison, which lets a new broker open its ports. It doubles with each failure.
+/// Delay before a comparison, which gives a new broker time to open its ports. Doubles after each
+/// failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -21,7 +22,7 @@ pub(super) fn own_profile(api: &ApiState) -> Profile {
     api.broker.startup().profile.clone()
 }
 
-/// Runs for as long as the broker does.
+/// Restarts the comparison of settings after each membership change, until the broker stops.
 pub(crate) async fn watch(api: ApiState) {
     let Some(peers) = &api.peers else { return };
     loop {
@@ -33,13 +34,14 @@ pub(crate) async fn watch(api: ApiState) {
     }
 }
 
-/// Never returns.
+/// Compares the brokers' settings periodically while this broker is the leader. Never returns.
 async fn lead(api: &ApiState, peers: &Peers) {
     let mut pause = FIRST_PAUSE;
     while peers.cluster.is_leader() {
         tokio::time::sleep(pause).await;
         pause = match compare(api, peers).await {
-            // Repeated, because a broker may change the record and then fail to join.
+            // Repeat even after a success, because a broker may change the settings record and then
+            // fail to join.
             Ok(()) => LONGEST_PAUSE,
             Err(error) => {
                 tracing::debug!(error, "the brokers' settings are compared again later");
@@ -51,7 +53,8 @@ async fn lead(api: &ApiState, peers: &Peers) {
     std::future::pending().await
 }
 
-/// A new broker is a member before it listens. A call in that time would mark it as unreachable for other callers too.
+/// Checks that all peers accept TCP connections. A new broker is a member before it listens, and a
+/// call in that interval would mark it as unreachable for other callers too.
 async fn all_listen(peers: &Peers) -> Result<(), String> {
     let map = peers.cluster.now();
     for peer in map.brokers.iter().filter(|peer| peer.id != map.me) {
@@ -76,7 +79,8 @@ async fn compare(api: &ApiState, peers: &Peers) -> Result<(), String> {
         }
     }
     *api.diagnostics.differences.lock().await = Profile::differences(&members);
-    // A broker that is silent, or too old for the call, may have weaker settings, with which it must be able to restart.
+    // Update the record only if all brokers responded. A broker that is silent, or too old for this
+    // call, may have weaker settings and must still be able to restart.
     all_answered?;
     let record = Record::of_members(members.iter().map(|(_, profile)| profile))
         .with_allowance_of(stored.as_ref().map(|it| &*it.value), crate::wall_ms())

@@ -1,7 +1,8 @@
-//! Connections of the binary protocol to the cores of another broker, for WebSocket and REST produce.
+//! Tunnels binary protocol connections to another broker's cores, for WebSocket and REST produce.
 //!
-//! A tunnel is a CONNECT stream on the connection to that peer, and ends in the peer's own dialer. So its session has
-//! the role and the address of the HTTP client, like one on this broker.
+//! A tunnel is an HTTP/2 CONNECT stream on the peer connection, and ends in the peer's own gateway
+//! dialer. The tunneled session therefore has the HTTP client's role and address, like a local
+//! session.
 
 use super::handshake::Fault;
 use super::peers::{PeerStream, Peers};
@@ -16,7 +17,7 @@ use tokio::time::Instant;
 use vela_control::host::CallError;
 use vela_engine::cluster::BrokerId;
 
-/// The header with the address of the HTTP client.
+/// The HTTP header that carries the original client's address.
 const CLIENT: &str = "x-vela-client";
 
 impl Peers {
@@ -32,7 +33,7 @@ impl Peers {
     }
 }
 
-/// Joins a peer's stream to a new connection to a core.
+/// Accepts a tunnel from a peer, and connects the stream to a new connection to a local core.
 pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
     let client = request.headers().get(CLIENT);
     let client = client.and_then(|text| text.to_str().ok()?.parse().ok());
@@ -48,7 +49,8 @@ pub(super) fn accept(api: &ApiState, request: Request<Incoming>) -> ApiResult {
     Ok(StatusCode::OK.into_response())
 }
 
-/// Copies both ways until one side ends. The socket is reset and not shut down, like every one to a core.
+/// Copies bytes in both directions until one side closes. As for every connection to a core, the
+/// socket is reset rather than shut down.
 async fn pass(core: BudgetedSocket, request: Request<Incoming>) -> Result<u64, Fault> {
     let stream = TokioIo::new(hyper::upgrade::on(request).await?);
     let ((mut from_peer, mut to_peer), (mut from_core, mut to_core)) =

@@ -1,14 +1,15 @@
-//! What the broker uses its memory for, and the finding that it has run out.
+//! Reports the broker's memory usage by category, and the diagnostic finding that memory is
+//! exhausted.
 
 use super::cluster;
 use serde_json::{Value, json};
 use vela_engine::admin::diagnosis::Severity::Slowed;
 use vela_limiter::{Account, Kind, Level, Owner};
 
-/// Kinds or tenants that a sentence names.
+/// Maximum number of memory categories or tenants named in one sentence.
 const NAMED: usize = 4;
 
-/// The kinds in use, the largest first.
+/// Returns the memory categories in use with their sizes in bytes, largest first.
 fn kinds(account: &Account) -> Vec<(&'static str, u64)> {
     let mut kinds = Vec::from(Kind::ALL.map(|kind| (kind.name(), account.held(kind))));
     kinds.retain(|(_, bytes)| *bytes > 0);
@@ -20,7 +21,8 @@ fn mib(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / 1_048_576.0)
 }
 
-/// A sentence about those of `tenants` that hold the most, if any has a MiB.
+/// Returns a sentence that names the tenants using the most memory, or `None` if no tenant uses at
+/// least 1 MiB.
 fn largest(account: &Account, tenants: &[String]) -> Option<String> {
     let held = |it| account.held_by(Owner::tenant(it)) + account.held_by(Owner::consumers_of(it));
     let mut tenants = Vec::from_iter(tenants.iter().map(|name| (held(name.as_str()), name)));
@@ -53,7 +55,8 @@ pub(super) fn json(account: &Account, tenants: &[String]) -> Value {
     })
 }
 
-/// It begins a little below the full mark, where buffers have given way and large requests are refused.
+/// Returns the `memory-full` finding, if it applies. The finding starts slightly below the memory
+/// limit, where buffers have already been shrunk and large requests are rejected.
 pub(super) fn finding(account: &Account) -> Option<Value> {
     let state = account.needed().saturating_sub(account.held(Kind::Buffers));
     let remedy = "tenants and roles that hold much get no more: close or delete what is unused, or give the broker \

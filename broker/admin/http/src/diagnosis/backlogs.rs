@@ -1,7 +1,8 @@
-//! How many messages a backlog has. The log counts entries, and a batch is one entry.
+//! Estimates the number of messages in a backlog. The log counts only entries, and a batch is one
+//! entry.
 //!
-//! A topic's counters often give the exact number. Otherwise a sample of the backlog's entries is read in the
-//! background, and later snapshots use it.
+//! A topic's counters often give the exact number. Otherwise a sample of the backlog's entries is
+//! read in the background, and later overview snapshots use that sample.
 
 use crate::ApiState;
 use std::cmp::Reverse;
@@ -13,14 +14,16 @@ use vela_control::cores::CoreClient;
 use vela_engine::admin::{Answer, SubscriptionMetrics, TopicMetrics, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// Most entries that are read of one backlog. The others are estimated from them.
+/// Maximum number of entries sampled from one backlog. The size of the other entries is
+/// extrapolated.
 const SAMPLE_ENTRIES: u64 = 32;
-/// Entries that are read after one snapshot, one at a time. Smaller backlogs wait for a later one.
+/// Maximum number of entries read after one overview snapshot, one at a time. Smaller backlogs wait
+/// for a later snapshot.
 const ROUND_ENTRIES: u64 = 256;
-/// A backlog that has changed is sampled again after this time, or when it has doubled or halved.
+/// A changed backlog is sampled again after this time, or earlier if it has doubled or halved.
 const SAMPLE_LIFE: Duration = Duration::from_secs(300);
 
-/// A number of messages.
+/// The number of messages in a backlog, and how accurate that number is.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Count {
     Exact(u64),
@@ -28,22 +31,23 @@ pub(super) enum Count {
     Unknown,
 }
 
-/// A topic and a subscription.
+/// Identifies a backlog by its topic and subscription name.
 type Key = (TopicName, String);
 
-/// What a core reports of a backlog. While this stays the same, so do the backlog's entries.
+/// The counters that a core reports for a backlog. If the counters are unchanged, so are the
+/// backlog's entries.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Backlog {
     entries: u64,
-    /// The backlog is among so many last entries of the topic.
+    /// The backlog lies within the last `span` entries of the topic.
     span: u64,
     oldest_ms: u64,
-    /// Published to the topic since it was loaded.
+    /// Number of entries (and messages) published to the topic since it was loaded.
     entries_in: u64,
     messages_in: u64,
 }
 
-/// The entries that were read of a backlog.
+/// The result of sampling a backlog: the number of entries read, and of messages in those entries.
 #[derive(Debug, Clone, Copy)]
 struct Sample {
     of: Backlog,
@@ -67,7 +71,8 @@ impl Backlog {
             Some(it) if it.of == self && [self.entries, self.span] == [it.entries; 2] => {
                 Count::Exact(it.messages)
             }
-            // The counters are better than a sample if the backlog has nearly all that they count.
+            // Prefer the topic's counters to a sample if the backlog contains nearly all the
+            // counted entries.
             _ if is_counted && self.entries >= self.entries_in - self.entries_in / 50 => {
                 scaled(self.messages_in, self.entries_in)
             }
@@ -83,8 +88,9 @@ impl Backlog {
         now.max(then) / 2 >= now.min(then) || may_improve && sample.taken.elapsed() >= SAMPLE_LIFE
     }
 
-    /// One entry of each equal part of the span, counted from the topic's last. The place in the part varies, because
-    /// the sizes of batches often repeat.
+    /// Returns the entries to sample, counted back from the topic's last entry: one from each equal
+    /// slice of the span. The offset within each slice varies, because batch sizes often repeat
+    /// periodically.
     fn numbers(self) -> impl Iterator<Item = u64> {
         let parts = self.span.min(SAMPLE_ENTRIES);
         (0..parts).map(move |part| {
@@ -106,7 +112,8 @@ impl Backlog {
                 earliest: false,
                 number,
             };
-            // The topic may be trimmed or deleted by now. Failures of the storage are the diagnosis's to report.
+            // The topic may have been trimmed or deleted by now. Storage failures are reported by
+            // the diagnosis, not here.
             let Ok(Answer::Entry { data, .. }) = cores.ask(topic, request).await else {
                 break;
             };
@@ -119,7 +126,7 @@ impl Backlog {
     }
 }
 
-/// The samples, at most one for each backlog of the last snapshot.
+/// Cache of backlog samples, with at most one sample per backlog of the last overview snapshot.
 #[derive(Default)]
 pub(super) struct Samples {
     known: Mutex<HashMap<Key, Sample>>,
@@ -132,13 +139,13 @@ impl Samples {
     }
 }
 
-/// Counts the backlogs of one snapshot.
+/// Counts the messages in the backlogs of one overview snapshot, and schedules new samples.
 pub(super) struct Census {
     api: ApiState,
-    /// The samples whose backlogs were not met yet.
+    /// Cached samples whose backlogs have not been seen in this snapshot yet.
     unused: HashMap<Key, Sample>,
     wanted: Vec<(Key, Backlog)>,
-    /// Small backlogs that have changed. They are counted again with the reads that are left.
+    /// Small backlogs that have changed. They are sampled again with any remaining read budget.
     changed: Vec<(Key, Backlog)>,
 }
 
@@ -173,7 +180,8 @@ impl Census {
         backlog.count(sample)
     }
 
-    /// Forgets the samples of backlogs that are gone, and reads new ones unless an earlier census still does.
+    /// Drops the samples of backlogs that no longer exist, and reads new samples unless an earlier
+    /// pass is still reading.
     pub(super) async fn finish(mut self) {
         let samples = &self.api.diagnostics.samples;
         samples

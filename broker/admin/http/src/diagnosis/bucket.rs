@@ -1,4 +1,5 @@
-//! Findings about the bucket, of which the engines know nothing, and their words.
+//! Diagnostic findings about the object storage bucket, which the engines cannot see, and the texts
+//! of those findings.
 
 use super::sentences::amount;
 use crate::wall_ms;
@@ -9,9 +10,10 @@ use vela_engine::admin::diagnosis::BucketCause::{
 use vela_engine::admin::diagnosis::{Cause, Finding, Severity, Subject, Unit, Wait};
 use vela_object_store::Status;
 
-/// A backup is behind when its lag is so many intervals.
+/// A backup is reported as behind when its lag exceeds this many backup intervals.
 const LAG_INTERVALS: u64 = 3;
-/// A read that has failed is reported for so many milliseconds. A consumer that still waits reads again sooner.
+/// Time for which a failed read is reported, in milliseconds. A consumer that is still waiting
+/// retries the read within that time.
 const READ_FAILURE_MS: u64 = 10_000;
 
 pub(super) fn findings(status: &Status) -> impl Iterator<Item = Finding> {

@@ -1,4 +1,5 @@
-//! The diagnosis of a cluster: those of its brokers joined, with findings about the journal, etcd, brokers and shards.
+//! Cluster-wide diagnosis: merges the diagnoses of all brokers, and adds findings about the
+//! journal, the metadata store, brokers and shards.
 
 use super::{FINDINGS, Question, Report, WHY, journal, keepers, own_report, sentences};
 use crate::cluster::peers::Peers;
@@ -14,11 +15,12 @@ use vela_engine::admin::diagnosis::Severity::{self, Slowed, Stopped, Waiting};
 use vela_engine::admin::diagnosis::{Cause, Finding, Subject, Unit, Wait};
 use vela_engine::cluster::{ClusterMap, Placement};
 
-/// How long a diagnosis or an overview waits for a peer. It is served without that peer's part.
+/// Time that a diagnosis or overview waits for a peer. After the timeout, the response omits that
+/// peer's data.
 pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(8);
-/// A write of the journal is slow after so many milliseconds.
+/// Duration in milliseconds above which a journal write is reported as slow.
 const SLOW_MS: u64 = 1000;
-/// Shards that one finding names. The others are counted.
+/// Maximum number of shards named in one finding. Further shards are only counted.
 const SHARDS_NAMED: usize = 16;
 
 const CHECK_BUCKET: &str =
@@ -26,7 +28,7 @@ const CHECK_BUCKET: &str =
 const MEND_BUCKET: &str = "it is tried again by itself: check the bucket and the store of `journalUrl`, if any. \
     If an object is lost or damaged, put it back or run `vela repair --storage-url URL --metadata-store-url ETCD`";
 
-/// A kind of finding: its reason, its severity, and its remedy.
+/// A type of diagnostic finding: its reason code, severity and suggested remedy.
 type Kind = (&'static str, Severity, &'static str);
 
 const NODE_SILENT: Kind = ("node-silent", Stopped, "restart that broker");
@@ -62,7 +64,8 @@ const UNREACHABLE: Kind = (
     "if it is dead, its shards move when its lease ends; otherwise check its web port",
 );
 
-/// A finding about no topic or client, with the fields of all others and a `subject`.
+/// Builds a finding that concerns no particular topic or client. The JSON has the usual fields of a
+/// finding, plus `subject`.
 pub(super) fn finding((reason, severity, remedy): Kind, subject: &str, cause: &str) -> Value {
     let wait = Wait {
         cause: Cause::None,
@@ -161,7 +164,8 @@ fn of_status(broker: &str, status: &Status) -> Vec<Value> {
     found
 }
 
-/// "Every topic of shards 1, 2", if there are such shards.
+/// Returns a phrase such as "Every topic of shards 1, 2" for the shards that match `is_meant`, or
+/// `None` if no shard matches.
 fn topics_of(map: &ClusterMap, is_meant: impl Fn(&Placement) -> bool) -> Option<String> {
     let shards = map.shards.iter().enumerate().filter(|(_, it)| is_meant(it));
     let shards: Vec<String> = shards.map(|(shard, _)| shard.to_string()).collect();
@@ -177,7 +181,7 @@ fn topics_of(map: &ClusterMap, is_meant: impl Fn(&Placement) -> bool) -> Option<
     }
 }
 
-/// The findings about shards that have no owner or are moving.
+/// Returns the findings about shards that have no owner or are moving.
 pub(super) fn of_map(map: &ClusterMap) -> Vec<Value> {
     let orphans = topics_of(map, |it| it.owner.is_none());
     let orphans =
@@ -202,7 +206,8 @@ pub(super) fn unreachable(broker: &str, why: &str) -> Value {
     )
 }
 
-/// Names this broker in its own diagnosis, and adds the state of its node for a super user, for whom there is a `sample`.
+/// Adds this broker's name to its own diagnosis. If `sample` is given, which is the case only for a
+/// super user, also adds the state of the cluster node.
 pub(super) async fn of_member(
     cluster: &Cluster,
     own: Value,
@@ -234,7 +239,8 @@ pub(super) async fn of_member(
     joined
 }
 
-/// One diagnosis of further `findings` and several `parts`. It keeps the `most` serious findings.
+/// Merges several diagnoses (`parts`) and extra `findings` into one diagnosis. Keeps at most `most`
+/// findings, the most severe first.
 pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> Value {
     let severity = |state: Option<&str>| {
         let found = [Stopped, Slowed, Waiting]
@@ -283,8 +289,9 @@ pub(super) fn join(mut findings: Vec<Value>, parts: Vec<Value>, most: usize) -> 
     json!({ "findings": findings, "counts": counts.collect::<Value>(), "omitted": omitted })
 }
 
-/// Asks all brokers. While one is silent or a shard is in transit, what a filter names may exist and not be found: the
-/// findings about that are then the answer.
+/// Collects and merges the diagnoses of all brokers. While a broker is unresponsive or a shard is
+/// moving, the filter's subject may exist without being found. The response then consists of the
+/// findings about that broker or shard.
 pub(super) async fn report(
     api: &ApiState,
     peers: &Peers,

@@ -1,6 +1,8 @@
-//! Recent events for the web page: brokers that came and went, shards that moved, and failures of etcd or the bucket.
+//! Recent events for the web UI: brokers joining and leaving, shard moves, and failures of the
+//! metadata store or the bucket.
 //!
-//! Each broker remembers what it has seen since its start. The page joins the events of all.
+//! Each broker remembers the events that it has observed since startup. The web UI shows the merged
+//! events of all brokers.
 
 use super::journal;
 use crate::cluster::own_name;
@@ -10,23 +12,27 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use vela_engine::cluster::{BrokerId, ClusterMap, Peer};
 
-/// Events that a broker keeps, and that the page shows. Older ones are dropped.
+/// Maximum number of events that a broker keeps and the web UI shows. Older events are dropped.
 const EVENTS: usize = 50;
-/// How often the conditions of etcd and of the bucket are noted. That takes no request to either.
+/// Interval at which the health of the metadata store and the bucket is recorded. Recording sends
+/// no request to either.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Shards that arrive within so many milliseconds of the first are one event.
+/// Shards that move to a broker within this many milliseconds of the first are combined into one
+/// event.
 const ARRIVALS_MS: u64 = 30_000;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Event {
-    /// Milliseconds since the Unix epoch.
+    /// The event's time, in milliseconds since the Unix epoch.
     time_ms: u64,
-    /// Text, so that a broker can pass on the events of a later version. The page has the words.
+    /// The event type. A string, so that a broker can forward events from a later version. The web
+    /// UI maps it to display text.
     kind: String,
-    /// Empty without a cluster.
+    /// The broker's name. Empty on a single broker.
     broker: String,
-    /// Only in an event that all brokers see: the process that it is about.
+    /// The broker process that the event is about. Set only for membership events, which all
+    /// brokers observe.
     member: Option<BrokerId>,
     shards: usize,
     error: Option<String>,
@@ -50,7 +56,7 @@ impl Event {
     }
 }
 
-/// The events that this broker has seen.
+/// The recent events that this broker has observed.
 #[derive(Default)]
 pub(super) struct History {
     events: VecDeque<Event>,
@@ -101,7 +107,8 @@ impl History {
         }
     }
 
-    /// Adds an event when `part` begins to fail, and one without an error when it works again.
+    /// Records an event with the error when the component `part` starts failing, and an event
+    /// without an error when it recovers.
     fn note_condition(&mut self, broker: &str, part: &'static str, error: Option<String>) {
         let has_changed = match error {
             Some(_) => self.failing.insert(part),
@@ -116,9 +123,11 @@ impl History {
     }
 }
 
-/// The latest events of several brokers, newest first. What all have seen appears once.
+/// Merges the events of several brokers, newest first. An event that several brokers observed
+/// appears once.
 pub(super) fn join(mut events: Vec<Event>) -> Vec<Event> {
-    // A broker that has missed the notice of an orderly stop takes it for a loss.
+    // Sort "lost" events last, so that deduplication drops them: a broker that missed a graceful
+    // shutdown notice reports the peer as lost.
     events.sort_by_key(|it| (it.kind == "lost", it.time_ms));
     let mut seen = BTreeSet::new();
     events.retain(|it| {
@@ -130,7 +139,7 @@ pub(super) fn join(mut events: Vec<Event>) -> Vec<Event> {
     events
 }
 
-/// Records events for as long as there can be any.
+/// Records membership and health events for as long as any can occur.
 pub(crate) async fn watch(api: ApiState) {
     tokio::join!(watch_members(&api), watch_conditions(&api));
 }
@@ -162,7 +171,8 @@ async fn watch_conditions(api: &ApiState) {
         let mut broker = String::new();
         if let Some(peers) = &api.peers {
             broker.push_str(own_name(&peers.cluster.now()));
-            // A node that is silent has a finding, and its conditions stay as they were.
+            // An unresponsive cluster node is reported by a finding. Its recorded health stays
+            // unchanged.
             if let Ok(node) = peers.cluster.status().await {
                 conditions.push(("etcd", node.etcd_error));
                 conditions.push(("bucket", node.journal_error.or(node.upload_error)));
@@ -181,7 +191,8 @@ mod tests {
     use super::*;
     use vela_engine::cluster::Placement;
 
-    /// What broker 1 notes when broker 2 goes, and the shard of that one then has this `owner`.
+    /// Returns the events that broker 1 records when broker 2 leaves, and broker 2's shard then has
+    /// this `owner`.
     fn departure(leaving: bool, owner: Option<BrokerId>) -> Vec<Event> {
         let map = |last, owner| ClusterMap {
             me: 1,

@@ -1,4 +1,5 @@
-//! The search among idle topics, which have no rows. It walks all their names, so the page asks once for each search.
+//! Searches the names of idle (unloaded) topics, which have no rows in the overview. The search
+//! scans all their names, so the web UI requests it only once per query.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use crate::response::ApiError;
 
 const FOUND_MAX: usize = 100;
 
-/// The answer to `group=idle`.
+/// Builds the response to `group=idle`.
 pub(super) async fn page(
     api: &ApiState,
     idle: &[&Row],
@@ -26,7 +27,8 @@ pub(super) async fn page(
     )]))
 }
 
-/// The first names that contain `lowercase`, in the namespaces of `idle`. `listed` is sorted, and is left out.
+/// Returns the first topic names that contain `lowercase`, in the namespaces of `idle`. Topics in
+/// `listed`, which must be sorted, are excluded.
 async fn search(
     api: &ApiState,
     idle: &[&Row],

@@ -1,4 +1,4 @@
-//! Findings about job queues.
+//! Texts of the diagnostic findings about subscriptions that are used as job queues.
 
 use vela_engine::admin::diagnosis::JobCause;
 

@@ -1,4 +1,5 @@
-//! Which store has the journal of a broker with a `journalUrl`, and why.
+//! Reports whether a broker with a `journalUrl` currently writes its journal to that store or to
+//! the bucket, and why.
 
 use super::cluster::finding;
 use crate::Sample;
@@ -6,7 +7,8 @@ use serde_json::{Value, json};
 use vela_cluster::{DetourStatus, Reason};
 use vela_engine::admin::diagnosis::Severity::Slowed;
 
-/// For the page and `vela why`. The figures of a database are null until it has answered.
+/// Returns the journal's status as JSON, for the web UI and `vela why`. The database fields are
+/// null until the database has responded.
 pub(super) fn json(detour: &DetourStatus, sample: &Sample) -> Value {
     let database = sample.bucket.as_ref().and_then(|it| it.database.as_ref());
     json!({
@@ -21,7 +23,8 @@ pub(super) fn json(detour: &DetourStatus, sample: &Sample) -> Value {
     })
 }
 
-/// The reason for which the journal is in the bucket, with its remedy. Starting and stopping need none.
+/// Returns the reason why the journal has fallen back to the bucket, with a remedy. Returns `None`
+/// during startup and shutdown, which need no remedy.
 fn trouble(detour: &DetourStatus) -> Option<(&Reason, &'static str)> {
     let reason = detour.avoided.as_ref()?;
     let remedy = match reason {
@@ -39,7 +42,8 @@ fn trouble(detour: &DetourStatus) -> Option<(&Reason, &'static str)> {
     Some((reason, remedy))
 }
 
-/// The text of an event, while the journal is in the bucket.
+/// Returns the event text for a journal that has fallen back to the bucket, or `None` if it has
+/// not.
 pub(super) fn condition(detour: &DetourStatus) -> Option<String> {
     trouble(detour).map(|(reason, _)| reason.to_string())
 }

@@ -1,4 +1,5 @@
-//! The largest topics, each with what keeps its entries and what overrides that.
+//! Lists the largest topics, each with the reason why its entries are retained and how to release
+//! them.
 
 use super::sentences::{amount, quoted, subject_text, topic_name};
 use super::{Question, scan_findings, transactions};
@@ -10,9 +11,9 @@ use std::sync::Arc;
 use vela_engine::admin::diagnosis::{Cause, Filter, Finding, Keeper, Query, Subject, Unit};
 use vela_engine::name::TopicName;
 
-/// The field of a diagnosis that lists them.
+/// The JSON field of a diagnosis that lists the largest topics.
 pub(super) const FIELD: &str = "keepers";
-/// Topics in one response.
+/// Maximum number of topics listed in one response.
 const LISTED: usize = 10;
 
 pub(super) fn is_disk_full(sample: &Sample) -> bool {
@@ -20,7 +21,8 @@ pub(super) fn is_disk_full(sample: &Sample) -> bool {
     shards.any(|shard| shard.state.lacks_room())
 }
 
-/// Those of this broker. A full disk may be the fault of any topic, so the filter counts only if they were asked for.
+/// Returns this broker's largest topics. Any topic may be the cause of a full disk, so the topic
+/// filter applies only if the list was requested explicitly.
 pub(super) async fn find(api: &ApiState, question: &Question) -> Result<Vec<Value>, ApiError> {
     let filter = Filter {
         topic: question.filter.topic.clone().filter(|_| question.disk),
@@ -45,7 +47,8 @@ pub(super) async fn find(api: &ApiState, question: &Question) -> Result<Vec<Valu
     Ok(found)
 }
 
-/// Those of a cluster, from the diagnoses of its brokers. `None` if none lists any.
+/// Merges the largest topics from the diagnoses of several brokers. Returns `None` if no diagnosis
+/// has such a list.
 pub(super) fn join<'a>(parts: impl Iterator<Item = &'a Value>) -> Option<Vec<Value>> {
     let mut lists = parts.filter_map(|it| it.get(FIELD)?.as_array()).peekable();
     lists.peek()?;

@@ -1,4 +1,5 @@
-//! `GET /admin/v2/brokers/why`: why producers, consumers and subscriptions wait. Also the web page's overview.
+//! `GET /admin/v2/brokers/why`, which explains why producers, consumers and subscriptions are
+//! waiting. Also serves the web UI's overview.
 
 mod account;
 mod backlogs;
@@ -50,23 +51,25 @@ use vela_engine::name::TopicName;
 use vela_metadata::Table;
 use vela_system::stalls::Stall;
 
-/// The call for a peer's [`Report`].
+/// Name of the inter-broker call that returns a peer's [`Report`].
 pub(crate) const WHY: &str = "why";
-/// Findings in one response. The most serious ones are kept, and the others are counted.
+/// Maximum number of findings in one response. The most severe findings are kept, and the others
+/// are only counted.
 const FINDINGS: usize = 200;
-/// Diagnoses that run at once. Further ones wait, then get 503.
+/// Maximum number of concurrent diagnoses. Further requests wait, and get 503 on timeout.
 const DIAGNOSES: u64 = 2;
 
 /// The state that diagnoses and overviews share.
 pub(super) struct Diagnostics {
     running: Pool,
     snapshot: Mutex<Option<Arc<Snapshot>>>,
-    /// The snapshots of all brokers, joined. Peers wait only for the other lock.
+    /// The merged snapshot of all brokers. Requests from peers wait only for the `snapshot` lock,
+    /// never for this lock.
     joined: Mutex<Option<Arc<Snapshot>>>,
     samples: backlogs::Samples,
     pub(crate) tally: tally::Tally,
     history: Mutex<events::History>,
-    /// The settings on which the brokers disagree. Only the leader knows them.
+    /// The settings on which the brokers disagree. Populated only on the leader.
     pub(crate) differences: Mutex<Vec<Difference>>,
 }
 
@@ -124,26 +127,26 @@ async fn why_in_tenant(api: ApiState, Path(tenant): Path<String>, params: Params
     explain(&api, &params, Some(&tenant)).await
 }
 
-/// What a diagnosis is asked.
+/// The parameters of a diagnosis request.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Question {
     filter: Filter,
-    /// The tenant whose admin asks; `None` for a super user.
+    /// The tenant whose admin made the request, or `None` for a super user.
     tenant: Option<String>,
     only_waiting: bool,
-    /// Whether the largest topics are listed even if the disk has room.
+    /// Whether to list the largest topics even if the disk is not full.
     #[serde(default)]
     disk: bool,
 }
 
-/// The diagnosis of one broker.
+/// The diagnosis result of one broker.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Report {
-    /// Whether the broker has what the filter names.
+    /// Whether the broker has the topic, subscription or client that the filter names.
     matches: bool,
-    /// False if a shard has moved meanwhile.
+    /// False if a shard moved during the diagnosis.
     complete: bool,
-    /// In the form of the API.
+    /// The diagnosis in the JSON format of the admin API.
     json: Value,
 }
 
@@ -159,7 +162,8 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
         None => own_report(api, question.clone()).await?,
     };
     scalable::say_once(&mut report.json);
-    // A node that does not answer is among the findings.
+    // Ignore a failure to read the format: an unresponsive cluster node is already among the
+    // findings.
     if tenant.is_none()
         && question.filter.is_empty()
         && let Ok(format) = FormatStatus::read(api).await
@@ -194,9 +198,10 @@ async fn explain(api: &ApiState, params: &Params, tenant: Option<&str>) -> ApiRe
     }
 }
 
-/// Diagnoses this broker alone.
+/// Diagnoses only the local broker.
 pub(crate) async fn own_report(api: &ApiState, question: Question) -> Result<Report, ApiError> {
-    // The rest of a diagnosis could wait for a thread that is stalled.
+    // Check for stalled threads first, because the rest of the diagnosis could block on such a
+    // thread.
     let sample = question.tenant.is_none().then(|| api.broker.sample());
     if let Some(sample) = sample.filter(|it| it.stalls.iter().any(Stall::is_of_thread)) {
         let json = cluster::join(stalls::findings(&sample), Vec::new(), FINDINGS);
@@ -264,16 +269,17 @@ fn filter(params: &Params) -> Result<Filter, ApiError> {
     Ok(filter)
 }
 
-/// Puts larger backlogs first. Those of about one size stay in the order of their names, so that a list holds still.
+/// Returns a sort key that puts larger backlogs first. Backlogs of the same order of magnitude
+/// compare equal, so that they stay sorted by name and the list is stable between refreshes.
 fn by_magnitude(entries: Option<u64>) -> Reverse<u32> {
     Reverse(entries.and_then(u64::checked_ilog10).unwrap_or(0))
 }
 
-/// The most serious findings of a diagnosis.
+/// Collects the most severe findings of a diagnosis.
 #[derive(Debug, Default)]
 struct Diagnosis {
     findings: Vec<Finding>,
-    /// All findings, those that were left out included.
+    /// The number of findings per severity, including findings that were dropped.
     counts: BTreeMap<Severity, usize>,
 }
 
@@ -286,8 +292,9 @@ impl Diagnosis {
         }
     }
 
-    /// The diagnosis in the form of the API. The bucket and the cluster concern the whole broker, and their errors name
-    /// them. So only a super user is told, for whom there is a `sample`.
+    /// Converts the diagnosis to the admin API's JSON. Findings about the bucket and the cluster
+    /// concern the whole broker, and their errors reveal its infrastructure. They are included only
+    /// if `sample` is given, which is the case only for a super user.
     async fn finish(
         mut self,
         api: &ApiState,
@@ -300,7 +307,8 @@ impl Diagnosis {
             self.add(finding);
         }
         self.trim();
-        // The findings are sorted by severity, so those of clients that do not wait are the last.
+        // The findings are sorted by severity, so the findings about clients that are not waiting
+        // come last.
         let is_shown = |finding: &Finding| !only_waiting || finding.wait.severity != Severity::Ok;
         let shown = self.findings.partition_point(is_shown).min(most);
         let mut mistakes = match sample {
@@ -324,8 +332,9 @@ impl Diagnosis {
         cluster::of_member(&peers.cluster, own, sample, most).await
     }
 
-    /// A refused lookup names only a topic. If the filter names no topic, the refusal is reported only when other
-    /// findings are about that topic.
+    /// Adds findings about rejected requests. A rejected lookup names only a topic, so if the
+    /// filter names no topic, the rejection is reported only when other findings concern that
+    /// topic.
     fn add_refusals(&mut self, mut refusals: Vec<Finding>, filter: &Filter) {
         if filter.topic.is_none() && filter.is_below_topic() {
             let topics = self
@@ -389,7 +398,7 @@ async fn collect_held(api: &ApiState, filter: Filter) -> Result<Arc<Query>, ApiE
             next = page.next;
         }
     }
-    // Inbound memory and the room on the disk are known outside the engines.
+    // The engines know neither inbound memory usage nor free disk space, so add those details here.
     let Sample { memory, bucket, .. } = api.broker.sample();
     let is_offloading = bucket.is_some_and(|bucket| bucket.holds_publishes);
     let waits = held
@@ -426,7 +435,8 @@ async fn scan_findings(
                 other => return Err(unexpected(&other)),
             };
             for finding in page.findings {
-                // A refusal is reported by the core of the connection, whichever core owns the topic.
+                // A rejected request is reported by the connection's core, regardless of which core
+                // owns the topic.
                 let refusal = matches!(finding.wait.cause, Cause::Unauthorized { .. });
                 let topic = finding.subject.topic.as_ref();
                 if refusal || topic.is_none_or(|topic| scan.includes(core, topic)) {
@@ -439,7 +449,8 @@ async fn scan_findings(
     Ok(())
 }
 
-/// With a `tenant`, the diagnosis has only findings about its topics, and names no topic of another tenant.
+/// Collects the findings of all cores. If `tenant` is given, includes only findings about that
+/// tenant's topics, and reveals no topic of another tenant.
 async fn diagnose(
     api: &ApiState,
     query: &Arc<Query>,
@@ -504,7 +515,8 @@ async fn date_poison_messages(cores: &CoreClient, report: &mut Diagnosis) {
     }
 }
 
-/// For clients that wait because of another producer on their connection: finds that producer's topic, on any core.
+/// For clients that are throttled because of another producer on the same connection, looks up that
+/// producer's topic on all cores.
 async fn name_limited_topics(
     cores: &CoreClient,
     query: &Query,

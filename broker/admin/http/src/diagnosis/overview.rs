@@ -1,8 +1,8 @@
-//! The lists of the web page: tenants, namespaces, topics, partitions and subscriptions.
+//! The lists shown in the web UI: tenants, namespaces, topics, partitions and subscriptions.
 //!
-//! Searching, sorting and paging happen here, so a response is small however many topics there are. All viewers share
-//! one snapshot, so the cores do the same work for a hundred of them as for one. In a cluster it is joined from the
-//! snapshots of all brokers.
+//! Searching, sorting and paging are done on the server, so responses stay small regardless of the
+//! number of topics. All viewers share one snapshot, so a hundred viewers cost the cores no more
+//! than one. In a cluster, the snapshot is merged from the snapshots of all brokers.
 
 use super::cluster::{self, PEER_TIMEOUT, set};
 use super::events::{self, Event};
@@ -30,43 +30,49 @@ use vela_engine::scalable::ScalableTopic;
 use vela_limiter::{Charge, Kind, Owner};
 use vela_metadata::Table;
 
-/// The call for a peer's [`Part`].
+/// Name of the inter-broker call that returns a peer's [`Part`] of the overview.
 pub(crate) const OVERVIEW: &str = "overview";
-/// Most topics, findings and held connections in one response, each.
+/// Maximum number of topics, of findings and of throttled connections in one response.
 const ROWS: usize = 50;
-/// Most subscriptions of one topic whose backlogs a response has in messages. The page shows the entries of the others.
+/// Maximum number of a topic's subscriptions whose backlog is reported in messages. For the others,
+/// the web UI shows entries.
 const BACKLOGS: usize = 1000;
-/// Most subscriptions of partitions that a broker sends to a peer. Those with the smallest backlogs are only counted.
+/// Maximum number of per-partition subscription rows that a broker sends to a peer. The
+/// subscriptions with the smallest backlogs are only counted.
 const PEER_SUBSCRIPTIONS: usize = 50_000;
-/// A snapshot is reused for this multiple of the time it took to make, within the two bounds below.
+/// A snapshot is reused for this multiple of the time that it took to build, clamped to the two
+/// bounds below.
 const REUSE_FACTOR: u32 = 10;
 const REUSE_LEAST: Duration = Duration::from_secs(1);
 const REUSE_MOST: Duration = Duration::from_secs(10);
-/// Rates are measured between two snapshots that are at most this far apart. Otherwise they are the last minute's.
+/// Maximum interval between two snapshots from which rates are computed. With a longer interval,
+/// the rates of the last minute are used instead.
 const RATE_SPAN: Duration = Duration::from_secs(30);
 
-/// The broker at one moment.
+/// A snapshot of the broker's topics and status, shared by all web UI viewers.
 pub(super) struct Snapshot {
     taken: Instant,
     expires: Instant,
-    /// Milliseconds since the Unix epoch.
+    /// The snapshot's time, in milliseconds since the Unix epoch.
     time_ms: u64,
     survey: Survey,
     /// One row for each topic, partitioned or not. Sorted by name.
     topics: Vec<Row>,
-    /// False if a shard moved during the scan. A missing topic would look like a new one when rates are measured.
+    /// False if a shard moved during the scan. A missed topic would then look like a new topic when
+    /// rates are computed.
     complete: bool,
-    /// What only a super user may see: memory, disk, cores, connections, and the findings of all tenants.
+    /// Data that only a super user may see: memory, disk, cores, connections, and the findings of
+    /// all tenants.
     broker: Value,
     _charge: Charge,
 }
 
-/// The part of a list that a request asks for.
+/// The sorting, paging and search parameters of a list request.
 struct Selection {
-    /// `None` keeps the list's own order.
+    /// The column to sort by. `None` keeps the list's default order.
     sort: Option<&'static Column>,
     offset: usize,
-    /// In lower case.
+    /// The search text, in lowercase.
     search: String,
 }
 
@@ -87,7 +93,7 @@ impl Selection {
         })
     }
 
-    /// One page of `rows`, and the totals of all of them.
+    /// Returns one page of `rows`, with totals over all rows.
     fn page(&self, mut rows: Vec<&Row>, time_ms: u64) -> Map<String, Value> {
         let mut totals = Row::default();
         rows.iter().for_each(|row| totals.add(row));
@@ -136,7 +142,7 @@ pub(super) async fn of_tenant(
     Ok(response::value(&page.into()))
 }
 
-/// The partitions of a topic, in the order of their indexes.
+/// Lists a topic's partitions, ordered by index.
 pub(super) async fn of_partitions(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
     let selection = Selection::read(&params)?;
     let Some(partitions) = &target.partitions else {
@@ -164,7 +170,8 @@ pub(super) async fn of_partitions(api: ApiState, target: TopicTarget, params: Pa
     Ok(response::value(&page.into()))
 }
 
-/// The subscriptions of a topic or a partition, the largest backlog first, and where the topic is.
+/// Lists the subscriptions of a topic or partition, largest backlog first, along with the topic's
+/// shard and broker.
 pub(super) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
     let snapshot = shared_snapshot(&api).await?;
     let name = target.name.as_str();
@@ -186,10 +193,10 @@ pub(super) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
     Ok(response::value(&answer))
 }
 
-/// The subscriptions of a scalable topic, the largest backlog first.
+/// Lists a scalable topic's subscriptions, largest backlog first.
 pub(super) async fn of_scalable(api: ApiState, target: TopicTarget) -> ApiResult {
     let (snapshot, name) = (shared_snapshot(&api).await?, target.name.scalable());
-    // The segments from before a migration have ordinary names.
+    // Segments that came from migrating an ordinary topic keep their ordinary topic names.
     let prefixes = [
         target.name.to_string(),
         format!("{SEGMENT_SCHEME}{}/", target.name.path()),
@@ -213,7 +220,7 @@ fn largest_backlogs(rows: &[Row], most: usize) -> impl Iterator<Item = &Row> {
     rows.into_iter().take(most)
 }
 
-/// Adds a topic's shard to `object`, and in a cluster the broker of that.
+/// Adds a topic's shard to `object`, and in a cluster also the broker that owns the shard.
 fn locate(api: &ApiState, name: &TopicName, object: &mut Value) {
     let shard = name.shard(api.cores.routing.shards());
     set(object, "shard", shard);
@@ -226,7 +233,8 @@ fn locate(api: &ApiState, name: &TopicName, object: &mut Value) {
     }
 }
 
-/// The topics of the namespaces that begin with `prefix`; with a `group`, their tenants, namespaces or subscriptions.
+/// Lists the topics of the namespaces that start with `prefix`. With the `group` parameter, lists
+/// their tenants, namespaces or subscriptions instead.
 async fn list(
     api: &ApiState,
     snapshot: &Snapshot,
@@ -296,7 +304,8 @@ async fn list(
     }
 }
 
-/// Runs as a separate task, so that a cancelled request does not discard the work that the cores have done for it.
+/// Returns the shared snapshot, rebuilding it if necessary. The work runs in a separate task, so
+/// that a canceled request does not discard what the cores have already collected.
 async fn shared_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
     let api = api.clone();
     let snapshot = tokio::spawn(async move {
@@ -310,12 +319,12 @@ async fn shared_snapshot(api: &ApiState) -> Result<Arc<Snapshot>, ApiError> {
         .map_err(|error| response::internal(&error.to_string()))?
 }
 
-/// What one broker adds to the overview of its cluster.
+/// One broker's contribution to the cluster overview.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Part {
     time_ms: u64,
     rows: Vec<Row>,
-    /// `None` from a broker of an earlier version.
+    /// The subscription rows. `None` if the sending broker runs an earlier version.
     subscriptions: Option<Vec<Row>>,
     #[serde(default)]
     idle: Vec<Row>,
@@ -341,7 +350,8 @@ impl Part {
     fn add_rows_to(mut self, survey: &mut Survey) {
         match self.subscriptions {
             Some(rows) => survey.subscriptions.extend(rows),
-            // An earlier version gives a topic the states of its subscriptions.
+            // Earlier versions send no subscription rows, and merge the subscriptions' states into
+            // the topic's state.
             None => {
                 for row in self.rows.iter_mut().filter(|row| row.rates[0] > 0.0) {
                     row.subscription_state = row.state.take_if(|it| *it != Severity::Slowed);
@@ -352,7 +362,7 @@ impl Part {
         survey.idle.append(&mut self.idle);
     }
 
-    /// Adds the broker's figures to its row in the list of brokers.
+    /// Adds the broker's metrics to its row in the broker list.
     fn describe(&self, row: &mut Value) {
         set(row, "vitals", self.broker.get("vitals").cloned());
         let mut totals = Row::default();
@@ -372,7 +382,8 @@ impl Part {
     }
 }
 
-/// The topics and findings of all brokers that answer. Memory, cores and held connections are this broker's.
+/// Merges the topics and findings of all responding brokers into one snapshot. Memory, cores and
+/// throttled connections are reported only for the local broker.
 async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>, ApiError> {
     let last = tokio::time::timeout(api.cores.timeout, api.diagnostics.joined.lock()).await;
     let mut last = last.map_err(|_| busy())?;
@@ -389,7 +400,7 @@ async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>,
     let (mut found, mut diagnoses) = (cluster::of_map(&map), Vec::new());
     let others = others.into_iter().map(|(peer, part)| (peer.id, part));
     for (id, part) in others.chain([(map.me, Ok(own))]) {
-        // A broker may have left meanwhile.
+        // The broker may have left the cluster in the meantime.
         let Some((peer, row)) = map
             .brokers
             .iter()
@@ -430,7 +441,8 @@ async fn joined_snapshot(api: &ApiState, peers: &Peers) -> Result<Arc<Snapshot>,
     Ok(Arc::clone(last.insert(Arc::new(snapshot))))
 }
 
-/// The memory of a snapshot, which has most partitions once more as topics.
+/// Charges a snapshot's memory to the broker's account. Partition rows count twice, because most of
+/// them also appear as topic rows.
 fn charge(api: &ApiState, survey: &Survey) -> Charge {
     let lists = [
         &survey.partitions,
@@ -442,7 +454,7 @@ fn charge(api: &ApiState, survey: &Survey) -> Charge {
     api.account.charge(Kind::Web, Owner::BROKER, bytes as u64)
 }
 
-/// Drops the snapshots that are too old to measure rates from.
+/// Periodically drops snapshots that are too old to compute rates from.
 pub(crate) async fn forget_old(api: ApiState) {
     loop {
         tokio::time::sleep(RATE_SPAN).await;
@@ -454,7 +466,7 @@ pub(crate) async fn forget_old(api: ApiState) {
     }
 }
 
-/// The end of the reuse of a snapshot that is ready now.
+/// Returns the expiry time of a snapshot that was started at `taken` and has just finished.
 fn expiry(taken: Instant) -> Instant {
     Instant::now() + (taken.elapsed() * REUSE_FACTOR).clamp(REUSE_LEAST, REUSE_MOST)
 }
@@ -555,7 +567,7 @@ fn cores(sample: &Sample) -> Value {
     cores.collect()
 }
 
-/// The holds that have lasted longest.
+/// Returns the connections that have been throttled longest, with their causes, as JSON.
 fn held(query: &Query, now_ms: u64) -> Value {
     let connections = query.held.values();
     let holds = connections.flat_map(|each| each.waits.iter().map(move |wait| (each, wait)));

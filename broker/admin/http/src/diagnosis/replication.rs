@@ -1,4 +1,5 @@
-//! Findings about replicators, lists of clusters, global policies and migrations.
+//! Diagnostic findings about replicators, replication cluster lists, global topic policies and
+//! migrations.
 
 use super::cluster::finding;
 use super::sentences::{entries, periodic_rate, printable, quoted, topic_path};
@@ -100,7 +101,7 @@ pub(super) fn remedy(cause: &ReplicatorCause) -> &'static str {
     }
 }
 
-/// The entry at which a replicator waits.
+/// Returns the position of the entry on which a replicator is blocked, if any.
 pub(super) fn refused_entry(cause: &Cause) -> Option<Position> {
     match cause {
         Cause::Replicator(ReplicatorCause::Failed { entry, .. }) => *entry,
@@ -108,7 +109,8 @@ pub(super) fn refused_entry(cause: &Cause) -> Option<Position> {
     }
 }
 
-/// The end of the remedy for a gap or a refused entry. The call names the entry, so it gives up no other if it is late or repeated.
+/// Returns the command that skips a replication gap or a rejected entry, for the end of the remedy
+/// text. The command names the entry, so a late or repeated call skips nothing else.
 pub(super) fn skip_command(Finding { subject, wait }: &Finding) -> Option<String> {
     let gap = match wait.cause {
         Cause::Replicator(ReplicatorCause::Gap(first, _)) => Some(first),
@@ -133,7 +135,7 @@ pub(super) fn skip_command(Finding { subject, wait }: &Finding) -> Option<String
     ))
 }
 
-/// What only the leader of a cluster reports.
+/// Returns the findings about background jobs, which only the cluster leader reports.
 pub(super) fn of_leader(api: &ApiState) -> impl Iterator<Item = Value> {
     let last = api.jobs.last();
     let findings = [

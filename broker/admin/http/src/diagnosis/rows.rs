@@ -1,4 +1,5 @@
-//! The rows of the page's lists: the figures of subscriptions, partitions, topics, namespaces and tenants.
+//! The rows of the web UI's lists: statistics of subscriptions, partitions, topics, namespaces and
+//! tenants.
 
 use super::backlogs::Count;
 use super::scalable::SCHEME;
@@ -11,48 +12,52 @@ use vela_engine::admin::diagnosis::Severity;
 use vela_engine::admin::{MetricValues, SubscriptionMetrics};
 use vela_engine::name::TopicName;
 
-/// A partition, a topic, a subscription of either, or the sum of several topics.
+/// One row of statistics in the web UI: a partition, a topic, a subscription of either, or the sum
+/// of several topics.
 #[derive(Debug, Default, Clone, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Row {
     #[serde(serialize_with = "write_name", deserialize_with = "read_name")]
     pub(super) name: Arc<str>,
-    /// If the name is that of a partition: the length of its topic's name, and its index.
+    /// For a partition: the length of the partitioned topic's name, and the partition index.
     partition: Option<(usize, u32)>,
-    /// It is a segment, or a subscription of one.
+    /// True for a segment of a scalable topic, or a subscription of such a segment.
     is_segment: bool,
     subscription: Option<Box<str>>,
-    /// The most serious finding about the row itself, and the most serious state of its subscriptions.
+    /// The severity of the worst finding about the row itself, and (next field) about its
+    /// subscriptions.
     pub(super) state: Option<Severity>,
     pub(super) subscription_state: Option<Severity>,
-    /// The most serious finding about its replicators.
+    /// The severity of the worst finding about the topic's replicators.
     pub(super) replication_state: Option<Severity>,
     pub(super) topics: u64,
     partitions: u64,
-    /// The active segments of scalable topics.
+    /// Number of active segments of scalable topics.
     segments: u64,
     producers: u64,
     pub(super) subscriptions: u64,
     consumers: u64,
-    /// In entries.
+    /// The backlog, in entries.
     pub(super) backlog: u64,
-    /// Those of them whose messages were counted, and those whose messages were estimated.
+    /// Number of backlog entries whose messages were counted exactly, and (next field) estimated.
     counted: u64,
     estimated: u64,
-    /// Whether idle partitions may have more backlog.
+    /// True if the backlog may be incomplete, because idle partitions are not included.
     #[serde(skip)]
     is_partial: bool,
-    /// The messages that batches add to the entries.
+    /// Number of backlog messages in excess of the number of entries, due to batching.
     batched: u64,
-    /// Of the oldest entry of the backlog; 0 if there is none or it is not known.
+    /// Age of the oldest backlog entry in milliseconds, or 0 if there is none or the age is
+    /// unknown.
     age_ms: u64,
     backlog_bytes: u64,
     unacked: u64,
     storage: u64,
     replicators: u64,
-    /// The age of the oldest entry that another cluster has not confirmed.
+    /// Age of the oldest entry that a remote cluster has not yet confirmed, in milliseconds.
     replication_delay_ms: u64,
-    /// Messages in, messages out, bytes in, bytes out: since the topic was loaded, and per second.
+    /// Messages in, messages out, bytes in and bytes out: totals since the topic was loaded, and
+    /// (next field) per second.
     pub(super) counters: [u64; 4],
     pub(super) rates: [f64; 4],
 }
@@ -72,7 +77,7 @@ fn read_name<'de, D: Deserializer<'de>>(input: D) -> Result<Arc<str>, D::Error> 
     String::deserialize(input).map(Arc::from)
 }
 
-/// The name of a figure, and how it is read from a row.
+/// A numeric column: its name, and the function that reads its value from a row.
 pub(super) type Column = (&'static str, fn(&Row) -> f64);
 
 pub(super) const COLUMNS: [Column; 18] = [
@@ -116,7 +121,8 @@ impl Row {
         }
     }
 
-    /// The idle topics of a namespace. The row is named like a topic without a local name.
+    /// Builds the row that sums up a namespace's idle (unloaded) topics. The row's name is a topic
+    /// name with an empty local part.
     pub(super) fn of_idle(namespace: &str, sum: &MetricValues, now_ms: u64) -> Self {
         Self {
             name: format!("persistent://{namespace}/").into(),
@@ -126,29 +132,29 @@ impl Row {
         }
     }
 
-    /// About what the row takes in memory, in bytes.
+    /// Returns the approximate memory size of the row, in bytes.
     pub(super) fn bytes(&self) -> usize {
         size_of::<Self>() + self.subscription.as_deref().unwrap_or(&self.name).len()
     }
 
-    /// What tells the row from the others of its list.
+    /// Returns the row's unique key within its list: the name and the subscription.
     pub(super) fn key(&self) -> (&str, Option<&str>) {
         (&self.name, self.subscription.as_deref())
     }
 
-    /// The name of the partitioned topic, and the index in it.
+    /// If the row is a partition, returns the partitioned topic's name and the partition index.
     pub(super) fn partition(&self) -> Option<(&str, u32)> {
         let (length, index) = self.partition?;
         Some((self.name.get(..length)?, index))
     }
 
-    /// The name of the scalable topic, if this is of a segment.
+    /// If the row belongs to a segment, returns the name of the segment's scalable topic.
     pub(super) fn scalable(&self) -> Option<String> {
         let name = self.is_segment.then(|| TopicName::parse(&self.name))?;
         Some(name.ok()?.scalable())
     }
 
-    /// `tenant/namespace` of a topic or a partition.
+    /// Returns the `tenant/namespace` of a topic or partition row.
     pub(super) fn namespace(&self) -> &str {
         let path = self.name.split_once("://").map_or("", |(_, path)| path);
         let end = path.match_indices('/').nth(1).map_or(0, |(end, _)| end);
@@ -159,7 +165,7 @@ impl Row {
         self.namespace().split('/').next().unwrap_or_default()
     }
 
-    /// What a core reports of a topic itself, or of one of its subscriptions.
+    /// Builds a row from the metrics that a core reports for a topic or for one subscription.
     fn of_metrics(more: &MetricValues) -> Self {
         Self {
             backlog_bytes: more.backlog_size,
@@ -185,7 +191,8 @@ impl Row {
         }
     }
 
-    /// Adds a subscription to its partition, and returns the subscription's own row.
+    /// Adds a subscription's metrics to this partition row, and returns a separate row for the
+    /// subscription.
     pub(super) fn add_subscription(
         &mut self,
         metrics: &SubscriptionMetrics,
@@ -211,14 +218,15 @@ impl Row {
             age_ms: age_ms(oldest_ms, now_ms),
             ..Self::of_metrics(&metrics.values)
         };
-        // Subscriptions share the stored entries, so the largest backlog holds all the others.
+        // Use the maximum rather than the sum: subscriptions share the stored entries, so the
+        // largest backlog contains all the others.
         let bytes = self.backlog_bytes.max(row.backlog_bytes);
         self.add(&row);
         self.backlog_bytes = bytes;
         row
     }
 
-    /// Adds what a core reports of a topic itself.
+    /// Adds the topic-level metrics that a core reports.
     pub(super) fn add_own(&mut self, own: &MetricValues, now_ms: u64) {
         let remote = || own.replication.values();
         let delay = remote().map(|it| age_ms(it.oldest_ms, now_ms)).max();
@@ -229,7 +237,7 @@ impl Row {
         });
     }
 
-    /// Adds another topic.
+    /// Adds another topic's statistics to this row.
     pub(super) fn add(&mut self, more: &Self) {
         self.topics += more.topics;
         self.partitions += more.partitions;
@@ -240,7 +248,8 @@ impl Row {
         self.add_messages(more);
     }
 
-    /// Clients and subscriptions of a topic appear on each of its partitions or segments, so they are not added up.
+    /// Adds a partition's or segment's statistics to its topic's row. Clients and subscriptions
+    /// appear on every partition, so their counts use the maximum rather than the sum.
     fn add_partition(&mut self, more: &Self) {
         self.producers = self.producers.max(more.producers);
         self.subscriptions = self.subscriptions.max(more.subscriptions);
@@ -301,17 +310,18 @@ impl Row {
     }
 }
 
-/// The topics that consist of several, by their full names.
+/// The partitioned and scalable topics, by full name.
 #[derive(Default)]
 pub(super) struct Composites {
-    /// With the numbers of their partitions.
+    /// Partitioned topics, each with its number of partitions.
     pub(super) partitioned: Vec<(Arc<str>, u32)>,
-    /// With the numbers of their active segments, and of all.
+    /// Scalable topics, each with its number of active segments and its total number of segments.
     pub(super) scalable: Vec<(Arc<str>, u32, u32)>,
 }
 
-/// One row for each topic, sorted by name. A topic that is only named like a partition keeps its row. `idle` has the
-/// sums of idle topics.
+/// Aggregates partition and segment rows into one row per topic, sorted by name. A topic that is
+/// merely named like a partition keeps its own row. `idle` holds the totals of idle (unloaded)
+/// topics.
 pub(super) fn by_topic(rows: &[Row], idle: &[Row], composites: Composites) -> Vec<Row> {
     let mut sums = BTreeMap::new();
     for (name, count) in composites.partitioned {
@@ -320,7 +330,8 @@ pub(super) fn by_topic(rows: &[Row], idle: &[Row], composites: Composites) -> Ve
         sums.insert(name, (sum, count));
     }
     for (name, active, all) in composites.scalable {
-        // A migrated topic has its partitions for as long as they are segments.
+        // A topic migrated to a scalable topic keeps its partitioned metadata while the partitions
+        // serve as segments. List it only as a scalable topic.
         sums.remove(&*name.replacen(SCHEME, "persistent://", 1));
         let mut sum = Row::named(Arc::clone(&name));
         (sum.topics, sum.segments) = (1, active.into());
@@ -357,7 +368,8 @@ pub(super) fn by_topic(rows: &[Row], idle: &[Row], composites: Composites) -> Ve
     topics
 }
 
-/// One row for each subscription of the sorted `topics`, from those of their partitions or segments. Sorted by [`Row::key`].
+/// Aggregates the subscription rows of partitions or segments into one row per subscription of each
+/// topic. `topics` must be sorted. The result is sorted by [`Row::key`].
 pub(super) fn by_subscription(rows: &[Row], topics: &[Row]) -> Vec<Row> {
     let find = |name: &str| topics.get(topics.binary_search_by(|it| (*it.name).cmp(name)).ok()?);
     let mut sums = BTreeMap::new();
@@ -392,7 +404,7 @@ pub(super) fn by_subscription(rows: &[Row], topics: &[Row]) -> Vec<Row> {
     sums.into_values().collect()
 }
 
-/// One row for each of the `groups`, which are namespaces or tenants. Sorted by name.
+/// Aggregates topic rows into one row per group (namespace or tenant), sorted by name.
 pub(super) fn by_group(
     topics: &[&Row],
     groups: Vec<Arc<str>>,
@@ -401,7 +413,7 @@ pub(super) fn by_group(
     let row = |name: Arc<str>| (Arc::clone(&name), Row::named(name));
     let mut sums: BTreeMap<_, _> = groups.into_iter().map(row).collect();
     for topic in topics {
-        // A group may have been deleted since the topics were collected.
+        // The namespace or tenant may have been deleted since the topics were collected.
         if let Some(sum) = sums.get_mut(group_of(topic)) {
             sum.add(topic);
         }

@@ -1,4 +1,5 @@
-//! Findings about scalable topics. A core sees single segments, so what concerns several is added here.
+//! Diagnostic findings about scalable topics. A core sees only individual segments, so findings
+//! that involve several segments are added here.
 
 use super::Diagnosis;
 use super::sentences::{entries, printable, quoted};
@@ -19,9 +20,9 @@ use vela_engine::name::TopicName;
 use vela_engine::scalable::{MAX_SEGMENTS, ScalableTopic};
 use vela_metadata::Table;
 
-/// Segments from which a layout is reported as near its limit.
+/// Number of segments at which a layout is reported as near its limit.
 const CROWDED: usize = MAX_SEGMENTS / 10 * 9;
-/// What the name of a scalable topic begins with.
+/// The URL scheme of scalable topic names.
 pub(super) const SCHEME: &str = "topic://";
 
 pub(super) fn reason(cause: &ScalableCause) -> &'static str {
@@ -63,13 +64,14 @@ pub(super) fn cause(cause: &ScalableCause) -> String {
     }
 }
 
-/// The path of a scalable topic in the admin API.
+/// Returns the admin API path of a scalable topic.
 fn admin_path(topic: &TopicName) -> String {
     let (namespace, local) = topic.path().rsplit_once('/').unwrap_or_default();
     format!("/admin/v2/scalable/{namespace}/{}", encode(local))
 }
 
-/// The remedy on a scalable topic, where that of an ordinary one does not work or lacks something.
+/// Returns a remedy specific to scalable topics, if the `ordinary` remedy does not apply or is
+/// incomplete.
 pub(super) fn remedy(Finding { subject, wait }: &Finding, ordinary: &str) -> Option<String> {
     let topic = subject.topic.as_ref().filter(|_| subject.is_scalable)?;
     let delete = |name: &str| {
@@ -113,7 +115,8 @@ pub(super) fn remedy(Finding { subject, wait }: &Finding, ordinary: &str) -> Opt
     })
 }
 
-/// The statistics of a segment, if it exists. Failures of the storage have findings of their own.
+/// Applies `read` to a segment's stats, if they are available. Storage failures are reported by
+/// separate findings.
 async fn with_stats<T>(
     api: &ApiState,
     segment: &TopicName,
@@ -125,7 +128,8 @@ async fn with_stats<T>(
     }
 }
 
-/// The subscriptions that have stream consumers on a segment. An idle one is not loaded for that.
+/// Returns the subscriptions that have stream consumers on a segment. Does not load an idle
+/// segment.
 async fn streams_on(api: &ApiState, segment: &TopicName) -> BTreeSet<String> {
     let clients = api.cores.ask(segment, TopicRequest::Clients).await;
     if !matches!(clients, Ok(Answer::Clients { consumers: 1.., .. })) {
@@ -140,7 +144,7 @@ async fn streams_on(api: &ApiState, segment: &TopicName) -> BTreeSet<String> {
     streams.await.unwrap_or_default()
 }
 
-/// A scalable topic, and what was asked of its sealed segments so far.
+/// A scalable topic's layout, with cached subscription state of its sealed segments.
 struct Lineage {
     stored: StoredTopic,
     progress: Progress,
@@ -157,7 +161,8 @@ impl Lineage {
         })
     }
 
-    /// The ancestor of a segment that stream consumers are still reading: those of a subscription, or of any.
+    /// Returns the ancestor of segment `id` that stream consumers are still reading. Considers only
+    /// the subscription `wanted`, or any subscription if that is `None`.
     async fn awaited(&mut self, api: &ApiState, id: u64, wanted: Option<&str>) -> Option<u64> {
         let StoredTopic { name, record, .. } = &self.stored;
         let mut ancestors = BTreeSet::from_iter(record.segment(id)?.parents.iter().copied());
@@ -188,9 +193,10 @@ impl Lineage {
     }
 }
 
-/// A backlog has no consumer while the stream consumers of its subscription read an ancestor. This says so instead.
+/// Replaces a "no consumer" finding on a segment with the real cause, if the subscription's stream
+/// consumers are still reading an ancestor segment.
 async fn name_ancestors(api: &ApiState, findings: &mut [Finding]) {
-    // Findings of one severity are sorted by topic.
+    // Cache only the last topic, because findings of the same severity are sorted by topic.
     let mut last: Option<Lineage> = None;
     for Finding { subject, wait } in findings {
         let (Cause::NoConsumer(backlog), Some(topic), Some(id)) =
@@ -215,7 +221,7 @@ async fn name_ancestors(api: &ApiState, findings: &mut [Finding]) {
     }
 }
 
-/// The wait of a layout that is near its limit of segments.
+/// Returns the cause to report if a layout is near its segment limit.
 async fn crowding(api: &ApiState, name: &TopicName, record: &ScalableTopic) -> Option<Wait> {
     let segments = record.segments().len();
     let oldest = record.segments().iter().find(|it| !it.is_active());
@@ -239,7 +245,8 @@ async fn crowding(api: &ApiState, name: &TopicName, record: &ScalableTopic) -> O
     Some(Wait::new(Cause::Scalable(cause), severity, 0))
 }
 
-/// Adds the findings about whole scalable topics. The leader does that, because it scales them.
+/// Adds the findings about whole scalable topics. Only the leader does this, because the leader
+/// runs the scaling controller.
 async fn add_layouts(
     api: &ApiState,
     filter: &Filter,
@@ -254,7 +261,7 @@ async fn add_layouts(
         .list(Table::Scalable.key(within.unwrap_or_default()))
         .await?
     {
-        // The engine reports a key or a record that cannot be read.
+        // Skip an unreadable key or record, which the engine reports.
         let Ok(name) = TopicName::parse(Table::Scalable.name(&key).unwrap_or_default()) else {
             continue;
         };
@@ -272,7 +279,7 @@ async fn add_layouts(
             .cloned()
             .map(ScalableCause::Unscaled);
         let failure = failure.map(|it| Wait::new(Cause::Scalable(it), Severity::Slowed, 0));
-        // A topic whose segments no client has opened exists nevertheless.
+        // Report a topic as existing even if no client has opened any of its segments.
         let is_named = filter.topic.is_some() && report.findings.is_empty();
         let unused = is_named.then(|| Wait::new(Cause::None, Severity::Ok, 0));
         for wait in [crowding, failure, unused].into_iter().flatten() {
@@ -287,7 +294,8 @@ async fn add_layouts(
     Ok(())
 }
 
-/// Completes a trimmed diagnosis, as far as metadata and segments answer in time: it must be served while they do not.
+/// Adds details about scalable topics to a trimmed diagnosis, as far as the metadata store and the
+/// segments respond in time. The diagnosis must be served even when they do not respond.
 pub(super) async fn complete(
     api: &ApiState,
     filter: &Filter,
@@ -306,13 +314,14 @@ pub(super) async fn complete(
     }
 }
 
-/// Each segment says that a subject is not held. This keeps one such finding, and none if the subject waits elsewhere.
+/// Deduplicates the "ok" findings that each segment reports for the same client or subscription.
+/// Keeps one such finding, or none if the subject is waiting on another segment.
 pub(super) fn say_once(diagnosis: &mut Value) {
     let Some(findings) = diagnosis.get_mut("findings").and_then(Value::as_array_mut) else {
         return;
     };
     let (before, mut seen) = (findings.len(), BTreeSet::new());
-    // The most serious come first.
+    // The findings are sorted with the most severe first.
     findings.retain(|finding| {
         let text = |name| finding.get(name).and_then(Value::as_str).map(str::to_owned);
         let Some(topic) = text("topic").filter(|it| it.starts_with(SCHEME)) else {

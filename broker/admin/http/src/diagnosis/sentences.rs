@@ -1,6 +1,8 @@
-//! Findings as sentences: which client waits, for how long, because of which limit, and what would clear it.
+//! Renders diagnostic findings as sentences: which client is waiting, for how long, because of
+//! which limit, and how to fix it.
 //!
-//! Names come from clients and end up in terminals, so they are quoted and their control characters escaped.
+//! Names come from clients and end up in terminals, so they are quoted and their control characters
+//! are escaped.
 
 use super::{bucket, keepers, replication, scalable, transactions};
 use crate::clock::time;
@@ -14,10 +16,11 @@ use vela_engine::admin::diagnosis::{
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
-/// Most characters of a name in a sentence. The other fields of a finding have the whole name.
+/// Maximum number of characters of a name in a sentence. The finding's other fields contain the
+/// full name.
 const NAME_CHARS: usize = 200;
 
-/// A finding in the form of the API.
+/// Converts a finding to the admin API's JSON.
 pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
     let Finding { subject, wait } = finding;
     let holder = transactions::holder(&wait.cause);
@@ -30,7 +33,7 @@ pub(super) fn json(finding: &Finding, now_ms: u64) -> Value {
         remedy += &format!("`POST {}/giveUpUnreadable`", topic_path(topic));
     }
     let cause = cause(wait);
-    // That nothing holds a subject is said once for all segments.
+    // Omit the segment from an "ok" finding, which is reported once for all segments.
     let segment = subject.segment.filter(|_| wait.cause != Cause::None);
     let (subject_text, state) = (
         subject_text(subject, segment, &wait.cause),
@@ -87,7 +90,7 @@ pub(super) fn topic_name(subject: &Subject) -> Option<String> {
         })
 }
 
-/// The path of a persistent topic in the admin API.
+/// Returns the admin API path of a persistent topic.
 pub(super) fn topic_path(topic: &TopicName) -> String {
     let (namespace, local) = (topic.namespace(), encode(topic.local()));
     format!("/admin/v2/persistent/{namespace}/{local}")
@@ -102,7 +105,7 @@ pub(super) fn state(severity: Severity) -> &'static str {
     }
 }
 
-/// The machine-readable name of a cause.
+/// Returns the machine-readable name of a cause.
 pub(super) fn reason(cause: &Cause) -> &'static str {
     match cause {
         Cause::None => "none",
@@ -185,7 +188,7 @@ pub(super) fn subject_text(subject: &Subject, segment: Option<u64>, cause: &Caus
     }
 }
 
-/// What follows "because".
+/// Returns the clause that follows "because" in a finding's sentence.
 pub(super) fn cause(wait: &Wait) -> String {
     let used = wait.usage.map_or_else(String::new, used);
     let rate = wait.usage.map_or_else(String::new, rate);
@@ -277,7 +280,7 @@ fn subscription_memory(bytes: u64, used: &str) -> String {
     format!("it takes {held} to track unacknowledged messages, and memory is full{used}")
 }
 
-/// The backlog that a finding is about.
+/// Returns the size in entries of the backlog that a finding is about, if any.
 pub(super) fn backlog(cause: &Cause) -> Option<u64> {
     match cause {
         Cause::NoConsumer(entries) | Cause::AwaitingAcks(entries) => Some(*entries),
@@ -392,7 +395,7 @@ fn remedy(wait: &Wait) -> &'static str {
     }
 }
 
-/// The error text for a filter that matches nothing.
+/// Returns the error message for a filter that matches nothing.
 pub(super) fn not_found(filter: &Filter, is_scalable: bool) -> String {
     let topic = topic_name(&Subject {
         topic: filter.topic.clone(),

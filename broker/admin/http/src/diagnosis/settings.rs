@@ -1,4 +1,4 @@
-//! Findings about settings with which the broker runs, and which are probably a mistake.
+//! Diagnostic findings about settings that are accepted at startup but are probably a mistake.
 
 use super::cluster::finding;
 use crate::ApiState;
@@ -6,7 +6,8 @@ use serde_json::Value;
 use vela_config::record::Difference;
 use vela_engine::admin::diagnosis::Severity::{Stopped, Waiting};
 
-/// In a cluster only the leader has any.
+/// Returns the findings about suspicious settings. Differences between brokers are reported only by
+/// the leader.
 pub(crate) async fn findings(api: &ApiState) -> Vec<Value> {
     let mut found = Vec::from_iter(api.diagnostics.differences.lock().await.iter().map(differs));
     if let Some(cause) = api.settings().cluster_mistake() {

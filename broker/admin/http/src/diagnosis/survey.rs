@@ -1,4 +1,5 @@
-//! Collects the rows of this broker's partitions and subscriptions, and gives them rates and states.
+//! Collects the overview rows of this broker's partitions and subscriptions, and computes their
+//! rates and states.
 
 use super::backlogs::Census;
 use super::rows::Row;
@@ -9,14 +10,16 @@ use vela_control::cores::ShardScan;
 use vela_engine::admin::diagnosis::{Cause, Finding, Severity};
 use vela_engine::admin::{Answer, MetricValues, Request, TopicMetrics};
 
-/// The first two lists are sorted by [`Row::key`].
+/// The overview rows collected from the cores. `partitions` and `subscriptions` are sorted by
+/// [`Row::key`].
 #[derive(Default)]
 pub(super) struct Survey {
-    /// Partitions, and topics that have none.
+    /// One row per partition or non-partitioned topic.
     pub(super) partitions: Vec<Row>,
-    /// The subscriptions of each of those.
+    /// One row per subscription of each partition or non-partitioned topic.
     pub(super) subscriptions: Vec<Row>,
-    /// The sums of the idle topics, by namespace and broker. Those topics have no other rows.
+    /// Totals of the idle (unloaded) topics, per namespace and broker. Idle topics have no other
+    /// rows.
     pub(super) idle: Vec<Row>,
 }
 
@@ -59,7 +62,7 @@ impl Survey {
         Ok(survey)
     }
 
-    /// Adds a topic, or further subscriptions of the previous one.
+    /// Adds a topic's metrics, or further subscriptions of the previously added topic.
     fn add(&mut self, topic: &TopicMetrics, census: &mut Census, now_ms: u64) {
         let begun = self
             .partitions
@@ -78,21 +81,21 @@ impl Survey {
     pub(super) fn sort(&mut self) {
         for rows in [&mut self.partitions, &mut self.subscriptions] {
             rows.sort_by(|a, b| a.key().cmp(&b.key()));
-            // The surveys of two brokers may both have a shard that has moved.
+            // A shard that has moved may have been reported by two brokers.
             rows.dedup_by(|a, b| a.key() == b.key());
         }
     }
 
-    /// Replaces the rates by what the counters have gained since an earlier survey.
+    /// Recomputes the rates from the increase of the counters since an `earlier` collection.
     pub(super) fn measure(&mut self, earlier: &Self, seconds: f64) {
         measure(&mut self.partitions, &earlier.partitions, seconds);
         measure(&mut self.subscriptions, &earlier.subscriptions, seconds);
     }
 
-    /// Gives a finding's state to the subscription that it is about, or else to its topic. A client that is stopped
-    /// only slows what others keep moving.
+    /// Applies a finding's severity to the row of its subscription, or else of its topic. A stopped
+    /// client only marks the row as slowed if other clients keep messages flowing.
     pub(super) fn mark(&mut self, Finding { subject, wait }: &Finding) {
-        // A client that was refused is no part of the topic.
+        // A rejected client does not affect the topic's state.
         let name = subject.topic.as_ref();
         let name = name.filter(|_| !matches!(wait.cause, Cause::Unauthorized { .. }));
         let Some(topic) = name.and_then(|it| find(&mut self.partitions, (it.as_str(), None)))
@@ -134,7 +137,7 @@ fn measure(rows: &mut [Row], earlier: &[Row], seconds: f64) {
             .into_iter()
             .zip(old.map_or([0; 4], |old| old.counters));
         for (rate, (now, before)) in row.rates.iter_mut().zip(counters) {
-            // Counters fall when a topic is unloaded, or deleted and created again.
+            // Counters restart from zero when a topic is unloaded, or deleted and recreated.
             *rate = now.saturating_sub(before) as f64 / seconds;
         }
     }

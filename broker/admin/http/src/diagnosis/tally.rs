@@ -1,4 +1,5 @@
-//! The findings about clients and topics, as a metric. A diagnosis visits all topics, so no scrape waits for one.
+//! Exports the number of diagnostic findings about clients and topics as a metric. A diagnosis
+//! visits all topics, so it runs in the background and no scrape waits for it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,7 +16,7 @@ use crate::response::ApiError;
 
 const INTERVAL: Duration = Duration::from_secs(30);
 
-/// By reason and state.
+/// Number of findings by reason and severity.
 type Counts = BTreeMap<(&'static str, Severity), u32>;
 
 #[derive(Default)]
@@ -31,7 +32,7 @@ impl Tally {
             "vela_findings",
             "Findings of vela why about producers, consumers, subscriptions and topics"
         );
-        // One series is always there, so that a query can tell "none" from "no data".
+        // Always export at least one series, so that a query can distinguish "none" from "no data".
         let mut counts = self.counts.borrow().clone();
         counts
             .entry((sentences::reason(&Cause::NoPermits(0)), Severity::Stopped))
@@ -54,7 +55,7 @@ async fn count(api: &ApiState) -> Result<Counts, ApiError> {
     Ok(counts)
 }
 
-/// Renews the counts for as long as somebody scrapes them.
+/// Periodically refreshes the counts of findings, but only while the metrics are being scraped.
 pub(crate) async fn renew(api: ApiState) {
     let tally = &api.diagnostics.tally;
     loop {

@@ -5,7 +5,7 @@ use crate::clock::time;
 use serde_json::{Value, json};
 use vela_engine::admin::diagnosis::{Cause, Holder};
 
-/// [`abort_command`] follows it.
+/// The start of the remedy text. The output of [`abort_command`] is appended.
 pub(super) const REMEDY: &str = "wait for its end, or abort it with ";
 
 pub(super) fn holder(cause: &Cause) -> Option<&Holder> {
@@ -20,7 +20,8 @@ pub(super) fn abort_command(Holder { txn, .. }: &Holder) -> String {
     format!("`vela api POST /admin/v3/transactions/abortTransaction/{most}/{least}`")
 }
 
-/// The id is text, because its second number can be too large for JavaScript.
+/// Describes an open transaction as JSON. The transaction id is a string, because its second number
+/// can be too large for JavaScript.
 pub(super) fn json(holder: &Holder) -> Value {
     json!({
         "id": holder.txn.to_string(),

@@ -1,4 +1,5 @@
-//! What the web page shows of a broker's process, and of its use of etcd and the bucket.
+//! The web UI's data about a broker's process, and about its use of the metadata store and the
+//! bucket.
 
 use super::journal;
 use crate::{ApiState, Sample};
@@ -10,7 +11,7 @@ pub(super) async fn of_broker(api: &ApiState, sample: &Sample) -> Value {
     let [(_, cpu, cpu_limit), (_, memory, memory_limit), ..] =
         process.usage(sample, &api.settings());
     let node = match &api.peers {
-        // A node that is silent has a finding.
+        // An unresponsive cluster node is reported by a separate finding.
         Some(peers) => peers.cluster.status().await.ok(),
         None => None,
     };

@@ -1,4 +1,4 @@
-//! The fields of a JSON object that a client has sent, read as leniently as Pulsar reads them. An error is a text for
+//! Reads the fields of a client's JSON object, as leniently as Pulsar does. Errors are messages for
 //! that client.
 
 use crate::body::texts_by_name;
@@ -15,13 +15,13 @@ pub(super) const BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
-/// Bytes that an item of a list or a property takes in memory, besides its text.
+/// Memory overhead of one list item or property in bytes, in addition to its text.
 const ITEM_OVERHEAD: usize = 96;
 
-/// A field that is `null` counts as absent.
+/// The fields of a client's JSON object. A field that is `null` counts as absent.
 pub(super) struct Fields<'a>(Object<'a>);
 
-/// A number or a boolean stands for its text.
+/// Returns a scalar as a string. Numbers and booleans are converted to their text.
 fn scalar(value: Given<'_>) -> Option<String> {
     value.lenient_text().map(String::from)
 }
@@ -60,7 +60,7 @@ impl<'a> Fields<'a> {
         self.take(name, "a whole number", |value| scalar(value)?.parse().ok())
     }
 
-    /// A number that counts only if it is above 0.
+    /// Returns an integer field if it is greater than 0. Other numbers count as absent.
     pub(super) fn positive(&mut self, name: &str) -> Result<Option<u64>, String> {
         Ok(self
             .integer(name)?
@@ -89,7 +89,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The fields of a message that WebSocket and REST have in common.
+/// The message metadata fields that the WebSocket and REST produce APIs have in common.
 pub(super) struct Envelope {
     pub(super) key: Option<String>,
     properties: Vec<(String, String)>,
@@ -111,12 +111,12 @@ impl Envelope {
         })
     }
 
-    /// Bytes in memory beyond those of the JSON text.
+    /// Returns the memory overhead in bytes, beyond the size of the JSON text.
     pub(super) fn overhead(&self) -> usize {
         (self.properties.len() + self.clusters.len()) * ITEM_OVERHEAD
     }
 
-    /// The message with this payload. `deliverAfterMs` counts from `start_ms`.
+    /// Builds the outgoing message with this payload. `deliverAfterMs` is relative to `start_ms`.
     pub(super) fn wrap(self, payload: Bytes, start_ms: u64) -> Outgoing<Bytes> {
         let mut message = Outgoing::new(payload)
             .properties(self.properties)
@@ -134,7 +134,7 @@ impl Envelope {
     }
 }
 
-/// The time of so many milliseconds since the Unix epoch, or the latest that the protocol has.
+/// Converts milliseconds since the Unix epoch to a time, clamped to the protocol's maximum.
 pub(super) fn time_at(millis: u64) -> SystemTime {
     UNIX_EPOCH + Duration::from_millis(millis.min(i64::MAX.unsigned_abs()))
 }

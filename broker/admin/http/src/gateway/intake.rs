@@ -1,7 +1,8 @@
-//! What a client of the gateway reads from its core.
+//! Flow control for the data that a gateway client reads from its core.
 //!
-//! Permits bound a consumer's queue in messages, not in bytes. So the client gets one entry at a time, and the next when
-//! the WebSocket has taken the messages of the last. Further entries stay in the core, within the consumer's window there.
+//! Permits limit a consumer's queue in messages, not in bytes. The client therefore receives one
+//! entry at a time, and gets the next entry once the WebSocket has taken the previous entry's
+//! messages. Further entries stay in the core, within the consumer's delivery window.
 
 use super::memory::{Account, Charge};
 use super::unpacking::{JOINED_MAX, Unpacking};
@@ -15,35 +16,41 @@ use tokio::io::{AsyncRead, AsyncReadExt, BufReader, ReadBuf};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use vela_limiter::OutOfMemory;
 
-/// The two sizes that a frame begins with: of the rest of the frame, and of its command.
+/// Length of a frame's header: the size of the rest of the frame, followed by the size of the
+/// command.
 const HEAD: usize = 8;
-/// Bytes of one read of the client. Its receive buffer adapts to the reads, and stays small that way.
+/// Maximum number of bytes per read by the client. The client's receive buffer adapts to the read
+/// size, so this keeps the buffer small.
 const READ_MAX: usize = 8 << 10;
-/// How often a client that waits at the gate gives its core a sign of life.
+/// Interval at which a client that is blocked by flow control signals to its core that it is still
+/// alive.
 const STALL_SIGNAL: Duration = Duration::from_secs(1);
 
-/// Lets entries through to a client, one at a time.
+/// Flow control gate that passes entries to a gateway client one at a time.
 pub(super) struct Gate {
     pub(super) account: Arc<Account>,
-    /// The socket's part of the pool of incomplete messages.
+    /// The WebSocket's share of the memory pool for incomplete messages.
     pub(super) incomplete: Arc<Account>,
     turn: Arc<Semaphore>,
     passed: Mutex<Option<Passed>>,
     has_passed: Notify,
     discarding: watch::Sender<bool>,
     shortage: watch::Sender<Option<OutOfMemory>>,
-    /// Notified while an entry waits. The core's PINGs wait behind it, so the client has to speak unasked.
+    /// Notified while an entry is blocked at the gate. The core's PINGs are queued behind that
+    /// entry, so the client has to send keep-alives unprompted.
     pub(super) stalled: Notify,
-    /// Notified when the connection has ended.
+    /// Notified when the connection to the core has closed.
     pub(super) lost: Notify,
 }
 
-/// An entry that the client has. The next one waits until this is dropped.
+/// Guard for the entry that the gateway client is currently processing. The next entry is blocked
+/// until this guard is dropped.
 pub(super) struct Passed {
     pub(super) charge: Option<Charge>,
-    /// For a first chunk: the memory of its whole message, which the client keeps beyond this entry.
+    /// For the first chunk of a message: the memory charge for the whole message, which the client
+    /// keeps after this entry.
     pub(super) begun: Option<Charge>,
-    /// For any chunk: the bytes of its message's identity.
+    /// For any chunk: the length in bytes of its message's UUID.
     pub(super) uuid_bytes: Option<usize>,
     _turn: OwnedSemaphorePermit,
 }
@@ -63,7 +70,8 @@ impl Gate {
         }
     }
 
-    /// Waits until the client has handled another entry, which may have given it no message.
+    /// Waits until the client has processed another entry. The entry may not have produced a
+    /// message.
     pub(super) async fn next(&self) -> Passed {
         loop {
             if let Some(passed) = self
@@ -78,7 +86,8 @@ impl Gate {
         }
     }
 
-    /// Drops all further entries, so that the answer to a close gets through. They stay unacknowledged.
+    /// Drops all further entries, so that the response to a close request can get through. The
+    /// dropped entries stay unacknowledged.
     pub(super) fn discard(&self) {
         self.discarding.send_replace(true);
     }
@@ -87,7 +96,8 @@ impl Gate {
         *self.discarding.borrow()
     }
 
-    /// Returns when the broker has had no memory for an entry. That one and all later ones stay unacknowledged.
+    /// Waits until the broker has had no memory for an entry. That entry and all later entries stay
+    /// unacknowledged.
     pub(super) async fn shortage(&self) -> Option<OutOfMemory> {
         *self
             .shortage
@@ -102,7 +112,8 @@ impl Gate {
         self.has_passed.notify_one();
     }
 
-    /// Waits for `room`; `None` once entries are discarded.
+    /// Waits for the future `room`, and signals a stall periodically. Returns `None` once the gate
+    /// discards entries.
     async fn wait<T>(&self, room: impl Future<Output = T>) -> Option<T> {
         let (mut room, mut discarding) = (pin!(room), self.discarding.subscribe());
         loop {
@@ -129,8 +140,8 @@ impl Gate {
         })
     }
 
-    /// Waits for the memory that the client allocates for an entry of `bytes`, beyond the entry itself. `None` once
-    /// entries are discarded.
+    /// Reserves the extra memory that the client will allocate to unpack an entry of `bytes` bytes.
+    /// Returns `None` once the gate discards entries.
     async fn admit_content(
         &self,
         mut passed: Passed,
@@ -140,7 +151,8 @@ impl Gate {
         passed.uuid_bytes = entry.uuid_bytes();
         let (begun, completed, expanded) = (entry.begun(), entry.completed(), entry.expanded());
         if begun + completed + expanded > 0 {
-            // The entry leaves the pool meanwhile: sockets that hold a part and wait for more would block each other.
+            // Release the entry's pool reservation first. Sockets that held part of the pool while
+            // waiting for more could deadlock.
             passed.charge = Some(self.account.count(bytes));
             if begun > 0 {
                 self.afford(&self.incomplete, begun).await?;
@@ -164,7 +176,8 @@ impl Gate {
         Some(passed)
     }
 
-    /// After a refusal no entry passes any more: a later one could be acknowledged cumulatively.
+    /// Waits until the broker has memory for `bytes`. On failure, discards this and all later
+    /// entries, because a cumulative acknowledgment of a later entry would cover the skipped one.
     async fn afford(&self, account: &Account, bytes: usize) -> Option<()> {
         let Err(shortage) = self.wait(account.afford(bytes)).await? else {
             return Some(());
@@ -179,13 +192,15 @@ type Source = BufReader<Box<dyn AsyncRead + Send + Unpin>>;
 type Frame = (Bytes, Option<Passed>);
 type Reading = Pin<Box<dyn Future<Output = (Source, io::Result<Frame>)> + Send>>;
 
-/// The stream from a core, behind a [`Gate`].
+/// The byte stream from a core to a gateway client, with flow control by a [`Gate`].
 pub(super) struct Intake {
     gate: Arc<Gate>,
-    /// The next frame. It is not polled before the client has taken the current one.
+    /// The future that reads the next frame. It is not polled until the client has consumed the
+    /// current frame.
     reading: Reading,
     current: Frame,
-    /// The permit of a tunnel to another broker. The socket outlives such a stream.
+    /// The permit of a tunnel to another broker. Held here because the WebSocket outlives the
+    /// tunnel's stream.
     tunnel: Option<OwnedSemaphorePermit>,
 }
 
@@ -217,7 +232,7 @@ impl AsyncRead for Intake {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.current.0.is_empty() {
-            // The client reads again only after it has handled the last frame.
+            // The client reads again only after it has processed the previous frame.
             if let (_, Some(passed)) = std::mem::take(&mut self.current) {
                 self.gate.pass(passed);
             }
@@ -255,7 +270,7 @@ async fn next_frame(source: &mut Source, gate: &Gate) -> io::Result<Frame> {
             ((head >> 32) as usize).saturating_sub(4),
             head as u32 as usize,
         );
-        // Only a MESSAGE has something after its command.
+        // Only a MESSAGE frame has data after its command. Other frames bypass the gate.
         if rest <= command {
             return Ok((read_rest(source, head, rest).await?, None));
         }

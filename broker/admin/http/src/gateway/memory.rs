@@ -1,5 +1,6 @@
-//! The memory of messages that pass through the gateway. A message is admitted before it is read, and counts in the
-//! broker's buffer memory until it has left.
+//! Memory accounting for messages that pass through the WebSocket and REST gateway. Memory is
+//! reserved before a message is read, and counts as broker buffer memory until the message has been
+//! passed on.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,30 +11,35 @@ use vela_limiter::{
     Holder, Kind, MemoryLimit, MemoryLimiter, OutOfMemory, Owner, Reservation, Shares,
 };
 
-/// Each pool is this fraction of `bufferMemory`, as it was at the start. Messages wait for room in the order of arrival.
-/// One that is larger than the pool is admitted alone. Tenants that hold little have half as much again, without a queue.
+/// Each pool's size is `bufferMemory` at startup divided by this number. Messages wait for space in
+/// arrival order. A message larger than the pool is admitted alone. Tenants that use little memory
+/// can bypass the queue through a reserve of half the pool's size.
 const POOL_DIVISOR: u64 = 8;
-/// Bytes that a socket has without the pool, so that small messages flow while large ones wait.
+/// Per-socket allowance in bytes outside the pool, so that small messages keep flowing while large
+/// messages wait.
 const OWN_BYTES: usize = 64 << 10;
-/// Seconds that a socket may keep one message in the pool while others wait for room. Then it is closed.
+/// Seconds that a socket may keep one message in the pool while other messages wait for space.
+/// After that, the socket is closed.
 const HOLD_SECONDS: u64 = 5;
-/// Seconds that a message which is larger than its pool waits for the broker to have the memory. Then its socket is closed.
+/// Seconds that a message larger than its pool waits for free broker memory. After that, its socket
+/// is closed.
 const ROOM_SECONDS: u64 = 5;
-/// How often a message that waits looks at the reserve, or at the broker's account.
+/// Interval at which a waiting message polls the reserve pool or the broker's memory account.
 const RETRY: Duration = Duration::from_millis(100);
-/// Bytes that are charged for the bookkeeping of a message that is being published.
+/// Bookkeeping overhead in bytes, charged for each message being published.
 pub(super) const SEND_OVERHEAD: usize = 1024;
 
 #[derive(Clone)]
 pub(super) struct Pool {
     limit: MemoryLimit,
-    /// For tenants that `shares` allows more, while `limit` has no room for them.
+    /// Extra capacity for tenants that are below their share in `shares`, used while `limit` is
+    /// exhausted.
     reserve: MemoryLimit,
-    /// What each tenant has of both.
+    /// Each tenant's usage of `limit` and `reserve` combined.
     shares: Arc<Mutex<Shares<Owner>>>,
     broker: vela_limiter::Account,
     limiter: Arc<MemoryLimiter>,
-    /// One account at a time may overdraw the pool: see [`Account::admit_more`].
+    /// Ensures that only one account at a time overdraws the pool. See [`Account::admit_more`].
     overdraft: Arc<Semaphore>,
 }
 
@@ -41,7 +47,8 @@ impl Pool {
     pub(super) fn new(limiter: Arc<MemoryLimiter>, broker: vela_limiter::Account) -> Self {
         let size = match limiter.memory().budget() {
             0 => broker.limit() / 2 / POOL_DIVISOR,
-            // The budget has given way for now, and the pool keeps its size.
+            // The buffer budget is temporarily reduced by memory pressure. Size the pool from the
+            // normal working size instead.
             budget if broker.left_for_buffers(budget) < budget => {
                 broker.working_size() / 2 / POOL_DIVISOR
             }
@@ -61,12 +68,13 @@ impl Pool {
         self.shares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What an account's bytes count in the shares. One that overdraws the pool must not close the reserve.
+    /// Returns the amount that `bytes` counts toward a tenant's share. Capped at the pool size, so
+    /// that an account that overdraws the pool does not block the reserve.
     fn weight(&self, bytes: usize) -> u64 {
         self.limit.limit().min(bytes as u64)
     }
 
-    /// Waits for room in the reserve.
+    /// Waits for space in the reserve pool, bypassing the main pool's queue.
     async fn overtake(&self, owner: Owner, bytes: u64) -> Reservation {
         loop {
             if self.shares().allows(&owner, bytes)
@@ -79,7 +87,7 @@ impl Pool {
     }
 }
 
-/// What one socket or request has in one pool.
+/// The memory usage of one WebSocket or REST request in one gateway pool.
 pub(super) struct Account {
     pool: Pool,
     owner: Owner,
@@ -88,18 +96,18 @@ pub(super) struct Account {
     first_pooled: Notify,
 }
 
-/// When each charge of an account was taken from the pool, in that order.
+/// Tracks when each of an account's live charges was taken from the pool, in order.
 #[derive(Default)]
 struct Pooled {
     since: BTreeMap<u64, Instant>,
     next: u64,
-    /// The bytes of these charges.
+    /// Total size of the tracked charges, in bytes.
     bytes: usize,
-    /// Kept until they are all dropped.
+    /// The permit to overdraw the pool, kept until all tracked charges are dropped.
     overdraft: Option<OwnedSemaphorePermit>,
 }
 
-/// Bytes that are in use until this is dropped.
+/// A charge of gateway memory, which is released when this value is dropped.
 pub(super) struct Charge {
     account: Arc<Account>,
     bytes: usize,
@@ -119,7 +127,7 @@ impl Account {
         })
     }
 
-    /// Waits for room.
+    /// Waits until `bytes` can be charged to the socket's own allowance, the pool or the reserve.
     pub(super) async fn admit(self: &Arc<Self>, bytes: usize) -> Charge {
         tokio::select! {
             biased;
@@ -131,17 +139,19 @@ impl Account {
         }
     }
 
-    /// Whether it is mostly the account's own tenant that fills the pool.
+    /// Returns whether the account's own tenant holds more than half of the pool's used memory.
     pub(super) fn is_over_share(&self) -> bool {
         let shares = self.pool.shares();
         shares.held_by(&self.owner) > shares.total() / 2
     }
 
-    /// Waits until the broker has the memory for `bytes` more, if they take the account beyond the size of the pool.
+    /// If `bytes` more would take the account beyond the pool size, waits until the broker has that
+    /// much memory free.
     pub(super) async fn afford(&self, bytes: usize) -> Result<(), OutOfMemory> {
         let (broker, began) = (&self.pool.broker, Instant::now());
         loop {
-            // The broker's account learns of buffers with a delay, so it may lack what is held here.
+            // The broker's memory account sees buffer usage with a delay, so include the bytes
+            // already held here.
             let total = (self.pooled().bytes + bytes) as u64;
             if total <= self.pool.limit.limit() || broker.has_room(Kind::Web, self.owner, total) {
                 return Ok(());
@@ -153,15 +163,16 @@ impl Account {
         }
     }
 
-    /// Takes memory from the broker's account, beside the pool.
+    /// Reserves memory directly from the broker's account, outside the pool.
     pub(super) fn reserve(&self, bytes: usize) -> Result<vela_limiter::Charge, OutOfMemory> {
         self.pool
             .broker
             .reserve(Kind::Web, self.owner, bytes as u64)
     }
 
-    /// Waits for room, for an account that cannot release what it holds before it is admitted. So that such accounts
-    /// wait neither for themselves nor for each other, one at a time may overdraw the pool until it holds `most` bytes.
+    /// Waits for pool space on behalf of an account that cannot release its current charges first.
+    /// To keep such accounts from deadlocking on themselves or each other, one account at a time
+    /// may overdraw the pool, up to `most` bytes in total.
     pub(super) async fn admit_more(self: &Arc<Self>, bytes: usize, most: usize) -> Charge {
         let (held, has_overdraft) = {
             let pooled = self.pooled();
@@ -184,7 +195,7 @@ impl Account {
         }
     }
 
-    /// Charges bytes that are allocated already, even if that overdraws the pool.
+    /// Charges bytes that are already allocated, even if that overdraws the pool.
     pub(super) fn force(self: &Arc<Self>, bytes: usize) -> Charge {
         match (bytes <= OWN_BYTES).then(|| self.own.try_reserve(bytes as u64)) {
             Some(Ok(own)) => self.charge(bytes, Some(own), None),
@@ -192,12 +203,13 @@ impl Account {
         }
     }
 
-    /// Counts bytes in the buffer memory, but not in the pool.
+    /// Counts `bytes` as broker buffer memory, without taking them from the pool.
     pub(super) fn count(self: &Arc<Self>, bytes: usize) -> Charge {
         self.charge(bytes, None, None)
     }
 
-    /// Returns when the account has kept a charge for [`HOLD_SECONDS`] and others wait for the pool.
+    /// Waits until the account has held a charge for [`HOLD_SECONDS`] while other messages are
+    /// waiting for the pool.
     pub(super) async fn overstayed(&self) {
         let most = Duration::from_secs(HOLD_SECONDS);
         loop {
@@ -207,7 +219,7 @@ impl Account {
                 Some(since) if since.elapsed() < most => {
                     tokio::time::sleep_until(since + most).await
                 }
-                // The account's own next message may be one of those that wait.
+                // The waiting messages may include the account's own next message.
                 Some(_) if self.pool.limit.waiting() > 0 => return,
                 Some(_) => tokio::time::sleep(most / 10).await,
             }
@@ -232,7 +244,8 @@ impl Account {
         self.charge(bytes, Some(reservation), Some(key))
     }
 
-    /// Published messages count as outbound too: they are copies that wait for a socket. As inbound bytes they could
+    /// Charges `bytes` as outbound buffer memory. Published messages also count as outbound,
+    /// because they are copies waiting to be written to a socket. Counted as inbound, they could
     /// stop the cores from reading the very connections that would free them.
     fn charge(
         self: &Arc<Self>,

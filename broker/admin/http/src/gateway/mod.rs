@@ -1,8 +1,10 @@
-//! WebSocket, REST produce and replays: publishing and consuming on the web port.
+//! The gateway for publishing and consuming on the web port: WebSocket, REST produce and dead
+//! letter replay.
 //!
-//! Each socket and each request has a `vela-client` of its own, with one connection of the binary protocol to a core.
-//! That connection has the role and the address of the HTTP client, so the engine applies its own permissions and limits.
-//! In a cluster the client has one more such connection to each other broker whose topics it uses.
+//! Each WebSocket and each request has its own `vela-client`, with one binary protocol connection
+//! to a core. That connection has the HTTP client's role and address, so the engine applies its
+//! usual permissions and limits. In a cluster, the client has one more such connection to each
+//! other broker whose topics it uses.
 
 mod fields;
 mod intake;
@@ -46,37 +48,41 @@ pub(crate) use self::own_producer::OwnProducer;
 pub(crate) use self::rest::NAME_LOCK;
 pub(crate) use self::websocket::misspelled_path;
 
-/// How long opening a producer or consumer may take.
+/// Timeout for opening a producer or consumer.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long closing one may take, with its last sends and acknowledgments.
+/// Timeout for closing a producer or consumer, including its last sends and acknowledgments.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// In a cluster: the first and the longest pause before a topic that has moved is opened again.
+/// Initial and maximum backoff before reopening a topic that has moved to another broker.
 const REOPEN_FIRST: Duration = Duration::from_millis(50);
 const REOPEN_LAST: Duration = Duration::from_millis(500);
 
-/// Makes connections of the binary protocol from the HTTP server to the cores.
+/// Opens binary protocol connections from the HTTP server to the cores.
 pub trait Dialer: Send + Sync {
-    /// A non-blocking socket whose other end a core has, with the local address [`web_login::LOCAL_ADDRESS`], as a
-    /// connection from `peer`.
+    /// Returns a non-blocking socket connected to a core. The core sees a connection from `peer`,
+    /// with the local address [`web_login::LOCAL_ADDRESS`].
     ///
     /// # Errors
-    /// [`io::ErrorKind::QuotaExceeded`] if a limit on connections is reached; any other if the system has no resources.
+    /// [`io::ErrorKind::QuotaExceeded`] if a connection limit is reached. Any other error means
+    /// that the system is out of resources.
     fn dial(&self, peer: SocketAddr) -> io::Result<TcpStream>;
 }
 
-/// What all sockets and requests share.
+/// The state shared by all WebSockets and REST produce requests.
 pub(crate) struct Gateway {
     dialer: Box<dyn Dialer>,
     socket_budget: Arc<SocketBudget>,
     peers: Option<Arc<Peers>>,
-    /// Messages on their way to a topic. They have a pool of their own, so that stalled consumers hold up no producer.
+    /// Memory pool for messages being published. Separate from `outbound`, so that stalled
+    /// consumers do not block producers.
     inbound: Pool,
-    /// Messages on their way to a consumer.
+    /// Memory pool for messages being delivered to consumers.
     outbound: Pool,
-    /// Chunked messages from their first chunk to their last. In `outbound` they would keep their own next chunk out.
+    /// Memory pool for chunked messages that are being reassembled. In `outbound`, they could block
+    /// their own next chunk.
     incomplete: Pool,
-    /// A permit for each WebSocket. They get about half of the HTTP connections, so that the admin API stays reachable.
+    /// One permit per WebSocket. WebSockets get about half of the HTTP connection limit, so that
+    /// the admin API stays reachable.
     sockets: crate::pool::Pool,
     replays: crate::pool::Pool,
     pub(crate) producer_names: rest::ProducerNames,
@@ -104,13 +110,14 @@ impl Gateway {
         }
     }
 
-    /// A connection to a core of this broker, which takes it for one from `peer`.
+    /// Opens a connection to a local core, which sees it as coming from `peer`.
     pub(crate) fn dial(&self, peer: SocketAddr) -> io::Result<BudgetedSocket> {
         let stream = tokio::net::TcpStream::from_std(self.dialer.dial(peer)?)?;
         Ok(BudgetedSocket::new(stream, &self.socket_budget))
     }
 
-    /// Connects to a core on behalf of `caller`. `kind` names the client in statistics.
+    /// Connects a client to a core on behalf of `caller`. `kind` becomes part of the client version
+    /// shown in stats.
     fn link(&self, caller: &Caller, kind: &str) -> Result<Link, Error> {
         let socket = self.dial(caller.peer).map_err(|error| Error::Broker {
             code: match error.kind() {
@@ -129,7 +136,8 @@ impl Gateway {
             .connection(Intake::new(reader, Arc::clone(&gate)), ResetOnDrop(writer))
             .client_version(format!("Vela-{kind}-v{}", env!("CARGO_PKG_VERSION")))
             .operation_timeout(OPEN_TIMEOUT)
-            // Messages are charged to the gateway's pool before they are sent.
+            // Disable the client's own limit: messages are charged to the gateway's pool before
+            // they are sent.
             .memory_limit(0);
         if let Some(principal) = &caller.principal {
             builder = builder.auth(WebLogin(web_login::encode(principal).into()));
@@ -144,7 +152,7 @@ impl Gateway {
     }
 }
 
-/// A client with its connection to a core. Dropping it closes the connection.
+/// An internal client with its connection to a core. Dropping this value closes the connection.
 struct Link {
     client: Client,
     gate: Arc<Gate>,
@@ -156,7 +164,8 @@ impl Drop for Link {
     }
 }
 
-/// The output to a core, which is never shut down. A FIN before the reset would leave the port in TIME_WAIT.
+/// The write half of a connection to a core, which ignores shutdown. Sending a FIN before the reset
+/// would leave the port in TIME_WAIT.
 struct ResetOnDrop(WriteHalf<BudgetedSocket>);
 
 impl AsyncWrite for ResetOnDrop {
@@ -197,16 +206,18 @@ impl AuthProvider for WebLogin {
     }
 }
 
-/// The client of a request.
+/// The HTTP client that made a gateway request.
 #[derive(Clone)]
 struct Caller {
     peer: SocketAddr,
-    /// `None` if authentication is off.
+    /// The authenticated identity, or `None` if authentication is disabled.
     principal: Option<Principal>,
     expiry: Option<Expiry>,
-    /// Whose share its memory is: the tenant of the path, or else the role.
+    /// The owner whose share of the gateway's pools is used: the tenant in the path, or else the
+    /// role.
     owner: Owner,
-    /// The owner in the broker's account. Consumers count apart from their tenant, because they free memory.
+    /// The owner charged in the broker's memory account. Consumers are counted separately from
+    /// their tenant, because consuming frees memory.
     payer: Owner,
 }
 
@@ -237,7 +248,7 @@ impl<S: Sync> FromRequestParts<S> for Caller {
     }
 }
 
-/// The HTTP status that stands for an error of the client.
+/// Maps an error of the internal client to an HTTP status.
 fn status_of(error: &Error) -> StatusCode {
     use ServerError as Code;
     match error {
@@ -260,7 +271,8 @@ fn status_of(error: &Error) -> StatusCode {
     }
 }
 
-/// The text of an error for the HTTP client, to which the gateway is the broker.
+/// Returns the error message for the HTTP client. A broker error is shown without a prefix, because
+/// to that client the gateway is the broker.
 fn reason_of(error: &Error) -> String {
     match error {
         Error::Broker { message, .. } if !message.is_empty() => message.clone(),

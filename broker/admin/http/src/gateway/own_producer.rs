@@ -1,4 +1,4 @@
-//! A producer for the broker's own messages.
+//! A producer for messages that the broker itself publishes, such as topic policy events.
 
 use super::rest::Declared;
 use super::{Caller, Link, OPEN_TIMEOUT, reason_of};
@@ -15,7 +15,8 @@ use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_limiter::Owner;
 
-/// It has the role of the first super user. Dropping it closes its connection.
+/// An internal producer that uses the role of the first super user. Dropping the producer closes
+/// its connection.
 pub(crate) struct OwnProducer {
     producer: Producer<Bytes>,
     _link: Link,

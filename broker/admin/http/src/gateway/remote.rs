@@ -1,4 +1,4 @@
-//! The connections of a gateway's client to the other brokers of a cluster.
+//! Connects a gateway client to the other brokers of a cluster.
 
 use super::OPEN_TIMEOUT;
 use super::intake::{Gate, Intake};
@@ -15,7 +15,7 @@ use vela_engine::name::TopicName;
 pub(super) struct Owners {
     peers: Arc<Peers>,
     client: SocketAddr,
-    /// Entries from all brokers pass the same gate.
+    /// The flow control gate, which entries from all brokers share.
     gate: Arc<Gate>,
 }
 
@@ -30,7 +30,8 @@ impl Owners {
 }
 
 impl OtherBrokers for Owners {
-    /// A topic without an owner is tried here. This broker refuses it, and the client asks again.
+    /// Returns the other broker that owns `topic`, or `None` to use the local broker. A topic
+    /// without an owner is tried locally, where it is rejected, and the client retries.
     fn broker_of(&self, topic: &str) -> Option<String> {
         let map = self.peers.cluster.now();
         let shard = TopicName::parse(topic)

@@ -1,4 +1,5 @@
-//! The memory that a socket's client needs for an entry, found before the client sees it.
+//! Computes the memory that a WebSocket's internal client will need to unpack an entry, before the
+//! client receives the entry.
 
 use vela_codec::compress::{Stream, decompress};
 use vela_codec::entry::Entry;
@@ -6,15 +7,17 @@ use vela_codec::hot::MetadataView;
 use vela_codec::weight;
 use vela_proto::CompressionType;
 
-/// Largest message after decompression or after its chunks are joined. The client treats a larger one as damaged, so this
-/// must not depend on the memory.
+/// Maximum message size after decompression or chunk reassembly. The client treats a larger message
+/// as corrupt, so this limit must not depend on the available memory.
 pub(super) const UNCOMPRESSED_MAX: usize = 256 << 20;
-/// The client joins a little more, because compression can enlarge a message. A socket that overdraws the pool of
-/// incomplete messages may hold this much in all, if the broker has it.
+/// Maximum size of a reassembled chunked message. Slightly above `UNCOMPRESSED_MAX`, because
+/// compression can enlarge a message. Also the total that a socket may hold when it overdraws the
+/// pool for incomplete messages, if the broker has that much memory.
 pub(super) const JOINED_MAX: usize = UNCOMPRESSED_MAX + UNCOMPRESSED_MAX / 4 + 1024;
-/// Copies of metadata at once: decoded, as a tree of JSON, as text, and that of the batch's next message.
+/// Number of simultaneous copies of message metadata: decoded, as a JSON tree, as text, and for the
+/// batch's next message.
 const COPIES: usize = 4;
-/// Decoded metadata up to this many bytes is a part of what each socket is charged.
+/// Decoded metadata up to this many bytes is covered by each socket's fixed memory charge.
 const SLIGHT: usize = 4 << 10;
 /// Bytes that the client keeps for each message of a batch.
 const PLACE: usize = 8;
@@ -29,7 +32,8 @@ fn with_copies(weight: usize) -> usize {
 }
 
 impl<'a> Unpacking<'a> {
-    /// `None` if the entry is malformed. The client then allocates nothing for it.
+    /// Parses an entry's metadata. Returns `None` if the entry is malformed, in which case the
+    /// client allocates nothing for it.
     pub(super) fn of(entry: &'a [u8]) -> Option<Self> {
         let entry = Entry::parse(entry).ok()?;
         let metadata = entry.metadata_view()?;
@@ -40,30 +44,33 @@ impl<'a> Unpacking<'a> {
         self.metadata.num_chunks > Some(1)
     }
 
-    /// For a chunk: the bytes of its message's identity.
+    /// If the entry is a chunk, returns the length in bytes of its message's UUID.
     pub(super) fn uuid_bytes(&self) -> Option<usize> {
         self.is_chunk()
             .then(|| self.metadata.uuid.map_or(0, <[u8]>::len))
     }
 
-    /// The bytes of the whole message, if this is its chunk of that number; otherwise 0.
+    /// Returns the whole message's size if this entry is chunk number `chunk`, and 0 otherwise.
     fn joined_at(&self, chunk: i32) -> usize {
         let size = usize::try_from(self.metadata.total_chunk_msg_size.unwrap_or(0)).unwrap_or(0);
         let is_it = self.is_chunk() && self.metadata.chunk_id.unwrap_or(0) == chunk;
         if is_it && size <= JOINED_MAX { size } else { 0 }
     }
 
-    /// The bytes into which the client joins the message that this entry begins.
+    /// Returns the size of the reassembly buffer if this entry is a message's first chunk, and 0
+    /// otherwise.
     pub(super) fn begun(&self) -> usize {
         self.joined_at(0)
     }
 
-    /// The same for the message that this entry completes. They are allocated already.
+    /// Returns the size of the already allocated reassembly buffer if this entry is a message's
+    /// last chunk, and 0 otherwise.
     pub(super) fn completed(&self) -> usize {
         self.joined_at(self.metadata.num_chunks.unwrap_or(0).saturating_sub(1))
     }
 
-    /// How the client decompresses, and to what size; `None` if it does not.
+    /// Returns the compression type and uncompressed size, or `None` if the client will not
+    /// decompress the entry.
     fn compression(&self) -> Option<(CompressionType, usize)> {
         let kind = CompressionType::try_from(self.metadata.compression).ok()?;
         let size = self.metadata.uncompressed_size as usize;
@@ -71,7 +78,7 @@ impl<'a> Unpacking<'a> {
         (kind != CompressionType::None && is_readable).then_some((kind, size))
     }
 
-    /// The bytes for decoding the entry's metadata, and for decompressing its payload.
+    /// Returns the bytes needed to decode the entry's metadata and decompress its payload.
     pub(super) fn expanded(&self) -> usize {
         let payload = match self.compression() {
             None => 0,
@@ -86,7 +93,8 @@ impl<'a> Unpacking<'a> {
         payload + with_copies(self.entry.metadata.map_or(0, weight::of_metadata))
     }
 
-    /// The bytes for taking a batch apart. Finding them needs those of [`expanded`](Self::expanded).
+    /// Returns the bytes needed to split a batch into messages. This call itself needs the memory
+    /// reported by [`expanded`](Self::expanded).
     pub(super) fn batched(&self) -> usize {
         let count = self.metadata.num_messages_in_batch;
         let Some(count @ 1..) = count.filter(|_| !self.is_chunk()) else {
@@ -98,7 +106,7 @@ impl<'a> Unpacking<'a> {
         };
         match self.compression() {
             None => weigh(self.entry.payload),
-            // The client meets the same error, and reports it.
+            // Ignore a decompression error here: the client hits the same error and reports it.
             Some((kind, size)) => {
                 decompress(kind, self.entry.payload, size, size).map_or(0, |it| weigh(&it))
             }

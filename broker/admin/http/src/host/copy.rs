@@ -1,4 +1,5 @@
-//! Creates on the new cluster what the clients of a namespace need there. What exists is left as it is.
+//! Prepares the target cluster of a migration by creating the resources that a namespace's clients
+//! need. Existing resources are left unchanged.
 
 use super::unreached;
 use axum::http::{Method, StatusCode};
@@ -19,9 +20,10 @@ use vela_metadata::policy::namespace;
 use vela_metadata::{Document, Table};
 use vela_replication_io::{RemoteCluster, encode, topic_path};
 
-/// Topics that are copied at once. The others wait.
+/// Number of topics that are created concurrently on the target cluster.
 const AT_ONCE: usize = 8;
-/// Policies that name something of this cluster, or may hold its credentials.
+/// Policies that are not copied, because they refer to this cluster's resources or may contain its
+/// credentials.
 const NOT_COPIED: [&str; 4] = [
     "allowed_clusters",
     "migrated",
@@ -32,7 +34,7 @@ const NOT_COPIED: [&str; 4] = [
 pub(super) struct Copier<'a> {
     api: &'a Control,
     remote: RemoteCluster,
-    /// `tenant/namespace`.
+    /// The namespace being migrated, as `tenant/namespace`.
     name: &'a str,
 }
 
@@ -59,7 +61,8 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// 409 is a failure too, because it may mean a limit. What exists is found by the next attempt.
+    /// Creates a resource on the target cluster. 409 counts as a failure, because it may indicate a
+    /// limit. If the resource already exists, the next attempt finds it.
     async fn create(&self, path: &str, body: Value) -> Result<()> {
         let answer = self
             .remote
@@ -75,12 +78,14 @@ impl<'a> Copier<'a> {
         }
     }
 
-    /// The tenant, and the namespace with its policies and permissions.
+    /// Creates the tenant, and the namespace with its policies and permissions, on the target
+    /// cluster.
     pub(super) async fn namespace(&self, policies: &Document) -> Result<()> {
         let (tenant, local) = self.name.split_once('/').unwrap_or_default();
         let path = format!("/admin/v2/namespaces/{}/{}", encode(tenant), encode(local));
         if let Some(there) = self.get(&path).await? {
-            // Its clients would be sent to and fro.
+            // Reject a namespace that is also marked as migrated there, because its clients would
+            // be redirected back and forth.
             return match there.get("migrated").and_then(Value::as_bool) {
                 Some(true) => Err(unreached(format!(
                     "the namespace is marked as migrated on the new cluster too: POST false to its {path}/migration"
@@ -123,9 +128,10 @@ impl<'a> Copier<'a> {
         Ok(policies)
     }
 
-    /// The topics, with their partitions and durable subscriptions.
+    /// Creates the namespace's topics, with their partitions and durable subscriptions, on the
+    /// target cluster.
     pub(super) async fn topics(&self) -> Result<()> {
-        // The list leaves out the topics of a damaged shard.
+        // Fail if a shard is damaged, because the topic list would omit that shard's topics.
         self.api.cores.check_shards(self.name).await?;
         for domain in DOMAINS {
             let names = self.api.store.partitioned_of(domain, self.name).await?;
@@ -173,7 +179,8 @@ impl<'a> Copier<'a> {
             }
         }
         for (subscription, stats) in subscriptions {
-            // A durable subscription with a reader's name would lock that reader out.
+            // Copy only durable subscriptions. A durable subscription with a reader's name would
+            // lock that reader out.
             if stats.durable && subscription != COMPACTION_CURSOR {
                 let (encoded, replicated) = (encode(&encode(&subscription)), stats.replicated);
                 let path = format!("{topic}/subscription/{encoded}?replicated={replicated}");

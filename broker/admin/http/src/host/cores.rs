@@ -1,4 +1,4 @@
-//! The cores of this broker, through their mailboxes.
+//! Sends requests from the HTTP thread to this broker's cores, through their mailboxes.
 
 use crate::Broker;
 use crate::pool::Pool;
@@ -11,21 +11,21 @@ use vela_engine::admin::{Answer, Request, Responder, TopicRequest};
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
 
-/// Requests to cores that may be in flight at once; further ones wait.
+/// Maximum number of requests to cores in flight. Further requests wait.
 const IN_FLIGHT: u64 = 64;
-/// Requests for statistics are charged only when they are answered. So one at a time may be in flight to a core for
-/// every so many bytes of the account's working size; further ones wait.
+/// One stats request may be in flight per core for each this many bytes of the broker's working
+/// memory, because stats responses are charged only after they are built. Further requests wait.
 const MEMORY_PER_REPORT: u64 = 64 << 20;
-/// The pause before a full mailbox is tried again.
+/// Delay before retrying a full mailbox.
 const RETRY: Duration = Duration::from_millis(5);
 
-/// Sends requests to the cores, and bounds their number.
+/// Sends requests to the local cores, and limits the number in flight.
 pub(super) struct CoreMail {
     broker: Arc<dyn Broker>,
     in_flight: Pool,
-    /// By core.
+    /// Per-core limits on concurrent stats requests.
     reports: Vec<Pool>,
-    /// The time of a request, for errors.
+    /// The request timeout, used only in error messages.
     timeout: Duration,
 }
 
@@ -80,10 +80,11 @@ impl CoreMail {
 }
     }
 
-    /// The same without limits. `None` if the core has stopped.
+    /// Sends a request to a core without a deadline or concurrency limit. Returns `None` if the
+    /// core has stopped.
     pub(super) async fn tell(&self, core: CoreId, request: Request) -> Option<Answer> {
         let (sender, receiver) = oneshot::channel();
-        // The HTTP client may have disconnected.
+        // Ignore a send failure: the HTTP client may have disconnected.
         let responder = Responder::new(move |answer| drop(sender.send(answer)));
         let mut message = (responder, Box::new(request));
         while let Err(back) = self.broker.ask(core, message.0, message.1) {

@@ -1,4 +1,5 @@
-//! The lock that orders changes, so that those that involve several keys do not interleave.
+//! The metadata lock, which serializes admin changes so that changes to several keys do not
+//! interleave.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,17 +7,18 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use vela_cluster::{Handle, Lock};
 use vela_control::{ErrorKind, Result};
 
-/// Seconds that a change waits for the lock of a cluster. Then it gets 503.
+/// Seconds that a change waits for the cluster-wide lock. After that, the response is 503.
 const LOCK_SECONDS: u64 = 20;
 
-/// The lock of this broker and, in a cluster, the one in etcd.
+/// The metadata lock: a local mutex and, in a cluster, a lock in the metadata store.
 #[derive(Clone)]
 pub(super) struct Changes {
     local: Arc<Mutex<()>>,
     node: Option<Handle>,
 }
 
-/// Dropping this releases both locks, the cluster's first.
+/// Guard of the metadata lock. Dropping it releases the cluster-wide lock first, then the local
+/// mutex.
 pub(super) struct Changing {
     _cluster: Option<Lock>,
     _local: OwnedMutexGuard<()>,
@@ -30,7 +32,8 @@ impl Changes {
         }
     }
 
-    /// Fails if the cluster's lock cannot be had. The embedded broker always succeeds.
+    /// Acquires the metadata lock. Fails if the cluster-wide lock is unavailable. Always succeeds
+    /// on a single broker.
     pub(super) async fn lock(&self) -> Result<Changing> {
         let local = Arc::clone(&self.local).lock_owned();
         let Some(node) = self.node.clone() else {
@@ -41,7 +44,8 @@ impl Changes {
         };
         let both = async {
             let local = local.await;
-            // A task keeps the local lock even if the request is cancelled: the node must not be asked twice at once.
+            // A separate task keeps the local lock even if the request is canceled, because the
+            // cluster node must not get two lock requests at once.
             let task = tokio::spawn(async move {
                 Ok(Changing {
                     _cluster: Some(node.lock().await?),

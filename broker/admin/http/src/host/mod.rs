@@ -1,4 +1,4 @@
-//! The HTTP thread as the host of the control plane.
+//! Implements the control plane's `Host` traits on the HTTP thread.
 
 mod copy;
 mod cores;
@@ -31,11 +31,13 @@ use vela_engine::cluster::{BrokerId, ClusterMap};
 use vela_engine::message::CoreId;
 use vela_limiter::Owner;
 
-/// How long a request to a core may take, except in tests.
+/// Timeout of a request to a core. Tests use other values.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
-/// Lists of topics that are collected for cores at once. Further ones wait, within their time limit.
+/// Maximum number of topic lists collected concurrently for cores. Further requests wait until
+/// their deadline.
 const LISTS: u64 = 16;
-/// Topics that are being made on other clusters at once. Further ones are left to their replicators.
+/// Maximum number of topics being created concurrently on remote clusters. Further topics are left
+/// for their replicators to create.
 const CALLS: u64 = 32;
 
 pub(super) struct WebHost {
@@ -51,7 +53,7 @@ pub(super) struct WebHost {
     start: Instant,
 }
 
-/// A failure of a call to another cluster.
+/// Returns the error for a failed call to a remote cluster.
 fn unreached(text: String) -> ControlError {
     ErrorKind::Unavailable.with(&text)
 }
@@ -125,7 +127,8 @@ impl ShardLinks for WebHost {
     ) -> Result<Answer, CallError> {
         if call.fence.is_some() {
             match self.call(to, FENCED_SHARD, call, limits).await {
-                // A broker of an earlier version knows no fences.
+                // Fall back to an unfenced call: brokers of earlier versions do not support fencing
+                // tokens.
                 Err(CallError::Answered(error)) if error.kind() == ErrorKind::Unsupported => {}
                 outcome => return outcome,
             }

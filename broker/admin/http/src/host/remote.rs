@@ -1,4 +1,4 @@
-//! Other clusters, through their admin API.
+//! Gives the control plane access to remote clusters, through their admin API.
 
 use super::copy::Copier;
 use super::{WebHost, unreached};

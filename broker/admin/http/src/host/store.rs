@@ -1,4 +1,4 @@
-//! The metadata store, through its thread.
+//! Gives the control plane access to the metadata store, through the store's thread.
 
 use super::WebHost;
 use async_trait::async_trait;
@@ -9,7 +9,7 @@ use vela_control::host::{Guard, MetadataStore, Versioned};
 use vela_control::{ControlError, ErrorKind, Refusal, Result};
 use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 
-/// How long a change may take to be stored and applied by every core.
+/// Timeout for a change to be stored and applied by every core.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn callback() -> (
@@ -18,7 +18,7 @@ fn callback() -> (
 ) {
     let (sender, receiver) = oneshot::channel();
     let done = move |result: MetaResult| {
-        // The HTTP client may have disconnected.
+        // Ignore a send failure: the HTTP client may have disconnected.
         let _ = sender.send(result);
     };
     (Box::new(done), receiver)
@@ -34,7 +34,7 @@ async fn reply(receiver: oneshot::Receiver<MetaResult>) -> Result<MetaResult> {
     }
 }
 
-/// The error for a result that its request has no use for.
+/// Converts a metadata store error, or a reply of an unexpected type, to a control plane error.
 fn failure(result: MetaResult) -> ControlError {
     let error = result.map_or_else(
         |error| error,

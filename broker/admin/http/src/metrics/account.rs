@@ -1,4 +1,4 @@
-//! Metrics of the account of memory.
+//! Metrics of the broker's memory account.
 
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
@@ -7,7 +7,7 @@ use vela_limiter::{Account, Kind};
 const USED: &str = "vela_memory_used_bytes";
 const REFUSALS: &str = "vela_memory_refusals_total";
 
-/// Records them in the current recorder.
+/// Records the memory metrics in the current recorder.
 pub(super) fn record(account: &Account) {
     for (name, help, value) in [
         (

@@ -1,4 +1,4 @@
-//! Metrics of the backup and of offloading. A broker that never had a bucket has none of them.
+//! Metrics of backup and offloading. A broker that never had a bucket does not export them.
 
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
@@ -9,7 +9,7 @@ const REQUESTS: &str = "vela_bucket_requests_total";
 const ERRORS: &str = "vela_bucket_errors_total";
 const MISSING: &str = "vela_bucket_missing_objects";
 
-/// A metric's name, its help, and its value.
+/// A metric's name, its help text, and the function that reads its value.
 type Metric<T> = (&'static str, &'static str, fn(&Status) -> T);
 
 const BACKUP: [Metric<f64>; 4] = [
@@ -76,14 +76,15 @@ const COUNTERS: [Metric<u64>; 5] = [
     ),
 ];
 
-/// Records the state of the restore points into the local recorder. In a cluster only the leader knows it.
+/// Records the backup metrics in the local recorder. In a cluster, only the leader knows the state
+/// of the restore points.
 pub(super) fn record_backup(status: &Status) {
     if !status.is_passive {
         record_gauges(&BACKUP, status);
     }
 }
 
-/// Records what a cluster does not have.
+/// Records the offloading metrics, which exist only on a single broker.
 pub(super) fn record_offload(status: &Status) {
     record_gauges(&OFFLOAD, status);
 }
@@ -95,7 +96,8 @@ fn record_gauges(metrics: &[Metric<f64>], status: &Status) {
     }
 }
 
-/// Records a backup that this start has not continued as one that fails, so that its alert fires.
+/// Records a failing backup if the broker was restarted without its previous backup configuration,
+/// so that the backup alert fires.
 pub(super) fn record_backup_off(since: Instant, interval_seconds: u64) {
     record_offload(&Status::default());
     record_backup(&Status {
@@ -106,7 +108,7 @@ pub(super) fn record_backup_off(since: Instant, interval_seconds: u64) {
     });
 }
 
-/// Records the rest.
+/// Records the metrics of bucket requests, errors and missing objects.
 pub(super) fn record_requests(status: &Status) {
     for (name, help, value) in COUNTERS {
         describe_counter!(name, help);

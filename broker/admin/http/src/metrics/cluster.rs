@@ -1,4 +1,4 @@
-//! Metrics of a broker in a cluster. The embedded broker has none of them.
+//! Metrics of a broker in a cluster. A single broker does not export them.
 
 use super::{float, journal};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
@@ -7,7 +7,7 @@ use vela_engine::cluster::{ClusterMap, Placement};
 
 const WAIT: &str = "vela_cluster_journal_wait_seconds";
 
-/// A metric's name, its help, and its value.
+/// A metric's name, its help text, and the function that reads its value.
 type Metric<Of, T> = (&'static str, &'static str, fn(&Of) -> T);
 
 const PLACEMENT: [Metric<ClusterMap, usize>; 4] = [
@@ -123,7 +123,8 @@ fn shards(map: &ClusterMap, counts: impl Fn(&Placement) -> bool) -> usize {
     map.shards.iter().filter(|each| counts(each)).count()
 }
 
-/// Records into the local recorder. There is no status if the node has not answered.
+/// Records the cluster metrics in the local recorder. `status` is `None` if the cluster node did
+/// not respond.
 pub(super) fn record(map: &ClusterMap, status: Option<&Status>) {
     for (name, help, value) in PLACEMENT {
         describe_gauge!(name, help);

@@ -1,5 +1,6 @@
-//! The values of a scrape, stored by family. Cores report them topic by topic, but the text lists them family by
-//! family. In columns they take a few bytes each, and writing reads memory sequentially.
+//! Columnar storage of a scrape's values. Cores report values topic by topic, but the Prometheus
+//! text lists them by metric family. In columns, each value takes only a few bytes, and writing the
+//! text reads memory sequentially.
 
 use super::families::{FAMILIES, Family, Level, Number};
 use std::collections::VecDeque;
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use vela_base::invariant::broken;
 use vela_engine::admin::MetricValues;
 
-/// The labels of each row, as they are written.
+/// The preformatted label text of each row.
 #[derive(Default)]
 struct Labels {
     text: Vec<u8>,
@@ -21,28 +22,31 @@ impl Labels {
     }
 }
 
-/// The values of one level: a row for each topic, subscription or client, and a column for each family.
+/// The metric values of one level: a row per topic, subscription or client, and a column per metric
+/// family.
 pub(super) struct Sheet {
     labels: Labels,
     columns: Vec<Column>,
-    /// Wall clock of the scrape, milliseconds.
+    /// Wall-clock time of the scrape, in milliseconds.
     now_ms: u64,
 }
 
-/// The series that one family has in a sheet.
+/// All series of one metric family at one level.
 pub(super) struct Column {
     pub(super) family: &'static Family,
     /// The family's index in [`FAMILIES`].
     pub(super) order: usize,
-    /// Empty until the sheet is complete.
+    /// The row labels, shared between columns. Empty until all rows have been added.
     labels: Arc<Labels>,
-    /// Additional labels of all its series.
+    /// Extra labels that are appended to every series in this column.
     more: &'static str,
-    /// The ranges of consecutive rows with the same value that are still to be written. Idle topics make long ranges.
+    /// Run-length encoding of the rows still to be written: ranges of consecutive rows with the
+    /// same value. Idle topics produce long ranges.
     ranges: VecDeque<Range<u32>>,
     /// The value of the last row.
     last: Number,
-    /// A line with the value of each range, and how many of these bytes are written.
+    /// The formatted value of each range, one per line, and (next field) the number of these bytes
+    /// already written.
     values: Vec<u8>,
     written: usize,
 }
@@ -91,7 +95,7 @@ impl Sheet {
         }
     }
 
-    /// The columns that have any series.
+    /// Returns the columns that contain at least one series.
     pub(super) fn into_columns(mut self) -> Vec<Column> {
         let labels = Arc::new(self.labels);
         self.columns.retain(|column| !column.ranges.is_empty());
@@ -103,7 +107,8 @@ impl Sheet {
 }
 
 impl Column {
-    /// Its memory, with its part of the labels that the columns of a sheet share.
+    /// Returns the column's memory size in bytes, including its share of the labels common to all
+    /// columns.
     pub(super) fn bytes(&self) -> usize {
         let labels = self.labels.text.len() + size_of_val(&*self.labels.rows);
         labels / Arc::strong_count(&self.labels)
@@ -114,7 +119,8 @@ impl Column {
     /// Writes the next series until `out` has `bytes` bytes. Returns whether the column is finished.
     pub(super) fn write(&mut self, out: &mut Vec<u8>, bytes: usize) -> bool {
         let name = self.family.name;
-        // The bytes between the labels of two series with one value: the end of one line and the start of the next.
+        // The text between the labels of two series with the same value: the end of one line and
+        // the start of the next.
         let mut between = Vec::new();
         let start = [name.as_bytes(), b"{"].concat();
         out.extend_from_slice(&start);
@@ -150,7 +156,8 @@ impl Column {
     }
 }
 
-/// Formats a value in a fraction of the standard library's time, because a scrape has millions.
+/// Formats a value much faster than the standard library does, because a scrape can have millions
+/// of values.
 fn number(out: &mut Vec<u8>, value: Number) {
     match value {
         Number::None => {}

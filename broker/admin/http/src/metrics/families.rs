@@ -1,31 +1,32 @@
-//! Apache Pulsar's topic metrics, with Pulsar's names, labels, units and types. Even counters are typed as gauges.
+//! Apache Pulsar's topic metrics, with Pulsar's names, labels, units and types. As in Pulsar, even
+//! counters are typed as gauges.
 
 use vela_engine::admin::transactions::{CoordinatorMetrics, TransactionTally};
 use vela_engine::admin::{CompactionStats, MetricValues, QuotaStats, ThrottleStats, Writes};
 
-/// What a series is about.
+/// The kind of entity that a metric series describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
     Broker,
     Namespace,
-    /// The sum of a namespace, in place of its topics when topic-level metrics are off.
+    /// Namespace totals, which replace the topic series when topic-level metrics are disabled.
     Sum,
-    /// The sum of the idle topics of a namespace, which have no series of their own.
+    /// Totals of a namespace's idle (unloaded) topics, which have no series of their own.
     Idle,
     Topic,
     Subscription,
     Consumer,
     Producer,
-    /// A coordinator of transactions.
+    /// A transaction coordinator.
     Coordinator,
-    /// What a topic, or a sum of topics, exchanges with one other cluster.
+    /// The replication traffic between a topic, or a sum of topics, and one remote cluster.
     Replication,
 }
 
-/// A value as it is written.
+/// A metric value, with its output format.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Number {
-    /// There is no series.
+    /// No value, so the series is omitted.
     None,
     Count(u64),
     Signed(i64),
@@ -33,22 +34,23 @@ pub(super) enum Number {
     Rate(f64),
 }
 
-/// The series of one metric name. Families that differ only in a label have the same name and are adjacent.
+/// The definition of a metric family. Families that differ only in a label have the same name, and
+/// must be adjacent.
 pub(super) struct Family {
     pub(super) name: &'static str,
-    /// Includes the unit.
+    /// The help text, including the unit.
     pub(super) help: &'static str,
-    /// The levels that have a series, each with its additional labels.
+    /// The levels at which the family has series, each with its extra labels.
     pub(super) series: &'static [(Level, &'static str)],
-    /// The value, given the wall clock in milliseconds.
+    /// Reads the value from an entity's metrics, given the wall-clock time in milliseconds.
     pub(super) value: fn(&MetricValues, u64) -> Number,
 }
 
 const BROKER: &[(Level, &str)] = &[(Level::Broker, "")];
 const TOPIC: &[(Level, &str)] = &[(Level::Topic, "")];
-/// Topics, or the sums of their namespaces.
+/// Levels of a metric that is exported per topic, or as namespace totals.
 const TOPICS: &[(Level, &str)] = &[(Level::Topic, ""), (Level::Sum, "")];
-/// The same for what idle topics have too.
+/// Like `TOPICS`, for metrics that idle (unloaded) topics also have.
 const STORED: &[(Level, &str)] = &[(Level::Topic, ""), (Level::Sum, ""), (Level::Idle, "")];
 const BACKLOG: &[(Level, &str)] = &[(Level::Subscription, ""), (Level::Idle, "")];
 const SUBSCRIPTION: &[(Level, &str)] = &[(Level::Subscription, "")];
@@ -66,7 +68,7 @@ const SUCCEEDED: &[(Level, &str)] = &[(Level::Subscription, ",status=\"succeed\"
 const BY_SIZE: &str = ",quota_type=\"size\"";
 const BY_TIME: &str = ",quota_type=\"time\"";
 
-/// Seconds since a wall clock time; -1 if there is none.
+/// Returns the seconds elapsed since the wall-clock time `at_ms`, or -1 if `at_ms` is 0 (unset).
 fn age(at_ms: u64, now_ms: u64) -> Number {
     let age = now_ms.saturating_sub(at_ms) / 1000;
     match at_ms {
@@ -75,7 +77,7 @@ fn age(at_ms: u64, now_ms: u64) -> Number {
     }
 }
 
-/// Bytes per message of the last window.
+/// Returns the average message size in bytes over the last rate window.
 fn average(of: &MetricValues) -> Number {
     Number::Rate(match of.rate_in > 0.0 {
         true => of.throughput_in / of.rate_in,
@@ -83,7 +85,7 @@ fn average(of: &MetricValues) -> Number {
     })
 }
 
-/// The name of a family is Pulsar's, unless `vela` stands before it.
+/// Prefixes a metric name with `pulsar_`, or with `vela_` if the name is preceded by `vela`.
 macro_rules! family_name {
     ($name:literal) => {
         concat!("pulsar_", $name)
@@ -95,7 +97,7 @@ macro_rules! family_name {
 
 macro_rules! families {
     ($($($own:ident)? $name:literal $series:expr, $help:literal, $kind:ident $value:expr;)*) => {
-        /// In the order in which they are written.
+        /// All metric families, in output order.
         pub(super) const FAMILIES: &[Family] = &[$(Family {
             name: family_name!($($own)? $name),
             help: $help,
@@ -116,7 +118,7 @@ macro_rules! families {
         const VALUE: fn(&Writes) -> Number = $value;
         |of, _| of.writes.as_deref().map_or(Number::None, VALUE)
     }};
-    // No series of quotas and dispatch rates for a topic that never had any.
+    // Omit the quota and dispatch rate series for a topic that never had such limits.
     (quota $value:expr) => {{
         const VALUE: fn(&QuotaStats) -> Option<u64> = $value;
         |of, _| of.quota.as_deref().map_or(Number::None, |of| VALUE(of).map_or(Number::Signed(-1), Number::Count))
@@ -130,7 +132,7 @@ macro_rules! families {
         const VALUE: fn(&CompactionStats) -> Number = $value;
         |of, _| of.compaction.as_deref().map_or(Number::None, VALUE)
     }};
-    // No series for a topic or a subscription that was in no transaction.
+    // Omit the series for a topic or subscription that was never part of a transaction.
     (transactions $value:expr) => {{
         const VALUE: fn(&TransactionTally) -> u64 = $value;
         |of, _| of.transactions.as_deref().map_or(Number::None, |of| Number::Count(VALUE(of)))

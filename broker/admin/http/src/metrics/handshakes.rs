@@ -3,7 +3,7 @@
 use super::{Sample, float};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
-/// Records them in the current recorder.
+/// Records the TLS and unauthenticated connection metrics in the current recorder.
 pub(super) fn record(sample: &Sample) {
     let Sample {
         tls,

@@ -1,45 +1,47 @@
-//! Histograms of the cores' turns and of the shards' log writes. They are formatted here, because the cores count in
-//! buckets and the exporter accepts only single values.
+//! Histograms of the cores' event loop iterations (turns) and of the shards' log writes. They are
+//! formatted here, because the cores count in buckets while the exporter accepts only individual
+//! values.
 
 use crate::CoreSample;
 use std::fmt::{self, Write};
 use std::ops::RangeInclusive;
 use vela_base::histogram::Histogram;
 
-/// The turns of one core since the start.
+/// Statistics of one core's event loop iterations (turns) since startup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TurnSample {
-    /// The duration of each turn, in microseconds.
+    /// The duration of each event loop iteration, in microseconds.
     pub micros: Histogram,
-    /// Frames read in each turn that read anything.
+    /// Number of frames read per iteration, counting only iterations that read anything.
     pub frames: Histogram,
-    /// Bytes read in each such turn.
+    /// Number of bytes read per iteration, counting only iterations that read anything.
     pub bytes: Histogram,
-    /// The CPU time of the longest turn, in microseconds.
+    /// The CPU time of the longest iteration, in microseconds.
     pub longest_cpu_micros: u64,
-    /// The most frames, internal messages, entries and KiB that one turn has handled.
+    /// The most work done in one iteration, as the sum of frames, internal messages, entries and
+    /// KiB.
     pub largest_work: u64,
 }
 
-/// The blocks of one shard since the start.
+/// Statistics of one shard's log writes (blocks) since startup.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct WriteSample {
     /// The time from submitting each block to the log until it was committed, in microseconds.
     pub micros: Histogram,
-    /// Records in each block.
+    /// Number of records per block.
     pub records: Histogram,
-    /// Bytes of each block, with padding.
+    /// Size of each block in bytes, including padding.
     pub bytes: Histogram,
-    /// Since when blocks have been waiting without any being committed.
+    /// The time since which blocks have been pending without any being committed.
     pub waiting_since: Option<std::time::Instant>,
 }
 
 struct HistogramFamily<T> {
     name: &'static str,
     help: &'static str,
-    /// The bounds that are shown, as powers of two.
+    /// The exported bucket bounds, as exponents of two.
     exponents: RangeInclusive<usize>,
-    /// Recorded units per unit of the metric.
+    /// Divisor that converts recorded values to the metric's unit.
     per_unit: f64,
     of: fn(&T) -> &Histogram,
 }
@@ -100,7 +102,7 @@ const QUOTA_CHECKS: HistogramFamily<Histogram> = HistogramFamily {
     of: |checks| checks,
 };
 
-/// The quota checks of all cores as one series.
+/// Writes the backlog quota check histograms of all cores as a single series.
 pub(super) fn write_quota_checks(
     out: &mut String,
     cluster: &str,

@@ -1,4 +1,5 @@
-//! Metrics of the store that `journalUrl` names. A broker whose journal has only one store has none of them.
+//! Metrics of the journal store configured by `journalUrl`. A broker without that extra store does
+//! not export them.
 
 use super::float;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
@@ -7,7 +8,7 @@ use vela_object_store::DatabaseStatus;
 
 const AVOIDED: &str = "vela_journal_store_avoided";
 
-/// An unknown value has no series.
+/// Sets a gauge, or omits the series if the value is unknown.
 fn set(name: &'static str, help: &'static str, value: Option<u64>) {
     if let Some(value) = value {
         describe_gauge!(name, help);

@@ -1,4 +1,5 @@
-//! `/admin/v2/broker-stats/metrics` and `load-report`: the traffic of namespaces and bundles as JSON, for consoles.
+//! `/admin/v2/broker-stats/metrics` and `load-report`: the traffic of namespaces and bundles as
+//! JSON, for admin consoles.
 
 use super::Scrape;
 use crate::answer::{self, Json, Members};
@@ -15,7 +16,7 @@ use vela_control::store::document;
 use vela_engine::admin::{Answer, MetricValues, Page, Request, TopicMetrics};
 use vela_metadata::Table;
 
-/// Topics and subscriptions that a core is asked for at once.
+/// Number of topics and subscriptions requested from a core per page.
 const PAGE: usize = 300;
 
 pub(crate) fn routes() -> Routes {
@@ -24,7 +25,8 @@ pub(crate) fn routes() -> Routes {
         .route("/load-report", get(ManageBroker, load_report))
 }
 
-/// Shows `each` the pages of all cores. Returns false if a shard has moved meanwhile.
+/// Calls `each` with every page of topic metrics from all cores. Returns false if a shard moved
+/// during the scan.
 pub(crate) async fn visit(api: &ApiState, mut each: impl FnMut(Page)) -> Result<bool, ApiError> {
     let scan = api.cores.scan();
     for core in api.cores.ids() {
@@ -51,7 +53,8 @@ pub(crate) async fn visit(api: &ApiState, mut each: impl FnMut(Page)) -> Result<
 
 type Sums = BTreeMap<String, MetricValues>;
 
-/// What `add` makes of all pages, and the place among the scrapes that bounds such sums.
+/// Aggregates all pages of metrics with `add`. Also returns the scrape permit, which bounds the
+/// number of such aggregates in memory.
 async fn sums(api: &ApiState, add: impl Fn(&mut Sums, Page)) -> Result<(Sums, Scrape), ApiError> {
     let mut scrape = api.metrics.admit(api).await?;
     let mut sums = Sums::new();
@@ -119,7 +122,7 @@ fn extend(object: &mut Map<String, Value>, more: Value) {
     }
 }
 
-/// The boundaries of the bundles, by namespace.
+/// Returns the bundle boundaries of every namespace.
 pub(crate) async fn all_boundaries(
     api: &ApiState,
 ) -> Result<BTreeMap<String, Vec<String>>, ApiError> {
@@ -133,7 +136,7 @@ pub(crate) async fn all_boundaries(
     Ok(bounds.collect())
 }
 
-/// The sums of this broker's loaded topics by `tenant/namespace/bundle`.
+/// Returns the metric totals of this broker's loaded topics, keyed by `tenant/namespace/bundle`.
 pub(crate) async fn bundles(api: &ApiState) -> Result<(Sums, Scrape), ApiError> {
     let bounds = all_boundaries(api).await?;
     sums(api, |sums, page| {
@@ -174,7 +177,8 @@ async fn load_report(api: ApiState, headers: HeaderMap) -> ApiResult {
         "numProducers": total.producers, "numConsumers": total.consumers,
         "lastUpdate": wall_ms(), "startTimestamp": process.started().as_millis() as u64,
         "brokerVersionString": env!("CARGO_PKG_VERSION"), "maxResourceUsage": most,
-        // Pulsar's admin client chooses the class to read the report into by this name.
+        // Pulsar's admin client uses this field to choose the class into which it deserializes the
+        // report.
         "loadReportType": "LocalBrokerData",
     });
     extend(&mut report, rest);

@@ -34,10 +34,10 @@ use vela_engine::discards::Discard;
 use vela_engine::lapses::Lapse;
 use vela_limiter::{Charge, HoldCounts, Kind, Reason};
 
-/// Scrapes that are collected or sent at once: each holds the metrics of all topics. Further ones wait, then get 503.
+/// Maximum number of concurrent scrapes, each of which holds the metrics of all topics. Further scrapes wait, and get 503 on timeout.
 const SCRAPES: u64 = 4;
 
-/// A place among the [`SCRAPES`], and the memory of what it has collected.
+/// One of the [`SCRAPES`] permits, with the memory charge for the collected metrics.
 pub(crate) struct Scrape {
     _permit: Permit,
     charge: Charge,
@@ -74,8 +74,7 @@ pub(super) async fn scrape(api: ApiState) -> ApiResult {
     Ok(([(header::CONTENT_TYPE, kind)], Body::new(text)).into_response())
 }
 
-/// The metrics of storage and of the cluster. Each scrape has a new exporter for them, which knows no shard that has
-/// left.
+/// Renders the storage and cluster metrics. Each scrape uses a new exporter, so shards that have moved away leave no stale series.
 async fn render_storage(api: &ApiState, sample: &Sample) -> String {
     let cluster = match &api.peers {
         Some(peers) => Some((peers.cluster.status().await, peers.cluster.now())),
@@ -121,19 +120,19 @@ async fn render_storage(api: &ApiState, sample: &Sample) -> String {
     recorder.handle().render()
 }
 
-/// The exporter, which each scrape fills from a sample.
+/// The Prometheus exporter, which each scrape updates from a snapshot of the broker's state.
 pub(super) struct Metrics {
     recorder: PrometheusRecorder,
     handle: PrometheusHandle,
     pub(super) process: Process,
     scrapes: Pool,
-    /// One lock per core, held during a page request, so that concurrent scrapes do not add up in one turn of the core.
+    /// One lock per core, held during a page request, so that concurrent scrapes do not pile up in one event loop iteration of that core.
     page_locks: OnceLock<Vec<Mutex<()>>>,
     /// The `cluster` label of Pulsar's metrics.
     cluster: String,
 }
 
-/// A metric that is read from a sample. The help text includes the unit.
+/// The definition of a metric that is read from a state snapshot. The help text includes the unit.
 struct Metric<T> {
     name: &'static str,
     help: &'static str,
@@ -311,7 +310,7 @@ const COUNTERS: &[Metric<CoreSample>] = &[
     },
 ];
 
-/// Those with Pulsar's names get the label `cluster`.
+/// Memory gauges. The gauges with Pulsar's names also get the `cluster` label.
 const MEMORY_GAUGES: &[Metric<MemorySample>] = &[
     Metric {
         name: "vela_retained_bytes",
@@ -403,8 +402,7 @@ const HELD: &str = "vela_throttled_connections";
 const THROTTLED: &str = "pulsar_broker_throttled_connections";
 const HOLDS: &str = "vela_throttle_holds_total";
 const RELEASES: &str = "vela_throttle_releases_total";
-/// Apache Pulsar's `pulsar.broker.connection.rate_limit.count` (PIP-264) as OpenTelemetry's Prometheus exporter writes
-/// it.
+/// Apache Pulsar's `pulsar.broker.connection.rate_limit.count` (PIP-264), named as OpenTelemetry's Prometheus exporter would name it.
 const OPERATIONS: &str = "pulsar_broker_connection_rate_limit_count_total";
 const OPERATION: &str = "pulsar_connection_rate_limit_operation_name";
 const BROKEN: &str = "vela_invariant_broken_total";
@@ -413,12 +411,13 @@ const DISCARDS: &str = "vela_discarded_messages_total";
 const MISSING: &str = "vela_metrics_missing_cores";
 const VERSION: &str = "pulsar_version_info";
 
-/// The throttling counters of each core.
+/// Returns the throttling counters of each core.
 fn counts(sample: &Sample) -> impl Iterator<Item = &HoldCounts> {
     sample.cores.iter().map(|core| &core.engine.counters.holds)
 }
 
-/// Connections held for `reason`, over all cores. Holds for memory are counted by the runtime, not by the engines.
+/// Returns the number of connections currently throttled for `reason`, over all cores. Throttling for memory is counted by the runtime, not
+/// by the engines.
 fn held(sample: &Sample, reason: Reason) -> u64 {
     if reason == Reason::Memory {
         return sample.memory.held_connections;
@@ -426,7 +425,7 @@ fn held(sample: &Sample, reason: Reason) -> u64 {
     counts(sample).map(|holds| holds.held(reason)).sum()
 }
 
-/// Times connections were held for `reason`, and times they were released, over all cores.
+/// Returns how often connections were throttled for `reason` and how often they were released, over all cores.
 fn holds(sample: &Sample, reason: Reason) -> (u64, u64) {
     if reason == Reason::Memory {
         return (sample.memory.holds, sample.memory.releases);
@@ -437,10 +436,10 @@ fn holds(sample: &Sample, reason: Reason) -> (u64, u64) {
     )
 }
 
-/// The values of Pulsar's operation label, with their counts.
+/// Returns each value of Pulsar's operation label, with its count.
 fn operations(sample: &Sample) -> [(&'static str, u64); 4] {
     let memory = &sample.memory;
-    // Pulsar counts as throttled only those with too many unanswered publishes.
+    // Pulsar counts a connection as throttled only if it has too many pending publish requests.
     let (throttled, unthrottled) = holds(sample, Reason::PendingRequests);
     [
         (
@@ -457,7 +456,7 @@ fn operations(sample: &Sample) -> [(&'static str, u64); 4] {
 }
 
 impl Metrics {
-    /// Waits for one of the [`SCRAPES`] permits, for half of a request's time at most.
+    /// Waits for one of the [`SCRAPES`] permits, for at most half of the request timeout.
     pub(super) async fn admit(&self, api: &ApiState) -> Result<Scrape, ApiError> {
         let permit = self.scrapes.take(api.owner());
         let Ok(_permit) = tokio::time::timeout(api.cores.timeout / 2, permit).await else {
@@ -524,7 +523,7 @@ impl Metrics {
         }
     }
 
-    /// The metrics of cores and memory. `missing` is the number of cores that have not reported their topics.
+    /// Renders the core and memory metrics. `missing` is the number of cores that did not report their topics.
     fn render(&self, sample: &Sample, missing: u64) -> String {
         with_local_recorder(&self.recorder, || {
             gauge!(MISSING).set(float(missing));
@@ -584,7 +583,7 @@ impl Metrics {
     }
 }
 
-/// Prometheus has only floats; exact up to 2^53.
+/// Converts a count to a Prometheus float, which is exact up to 2^53.
 fn float(value: u64) -> f64 {
     value as f64
 }

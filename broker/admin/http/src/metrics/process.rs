@@ -1,5 +1,5 @@
-//! The resource usage of the process: Prometheus's usual `process_*`, and the percentages of Pulsar's load report. A
-//! value that the system does not report has no series.
+//! The process's resource usage: the standard Prometheus `process_*` metrics, and the percentages
+//! of Pulsar's load report. A value that the system does not report is omitted.
 
 use super::rows::with;
 use crate::{CoreSample, Sample};
@@ -12,7 +12,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use vela_config::Settings;
 use vela_system::capacity;
 
-/// Rates are measured over at least this time, once the broker has run that long, however often it is scraped.
+/// Minimum window over which rates are measured, regardless of the scrape interval, once the broker
+/// has been running that long.
 const WINDOW: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -20,12 +21,13 @@ struct Network {
     received_bytes: f64,
     sent_bytes: f64,
     interfaces: f64,
-    /// The sum of the speeds that the interfaces report.
+    /// The sum of the link speeds that the interfaces report, in Mbit/s.
     megabits: f64,
 }
 
 impl Network {
-    /// Bits per second of all interfaces. `gigabits` is each interface's speed, or 0 for the one that it reports.
+    /// Returns the total bandwidth of all interfaces in bits per second. `gigabits` overrides each
+    /// interface's speed, or is 0 to use the reported speeds.
     fn bits(&self, gigabits: f64) -> f64 {
         match gigabits > 0.0 {
             true => gigabits * 1e9 * self.interfaces.max(1.0),
@@ -33,7 +35,8 @@ impl Network {
         }
     }
 
-    /// Sums the hardware interfaces that are up, or the virtual ones if there are none, as in a container.
+    /// Sums the counters of the hardware interfaces that are up. If there are none, as in a
+    /// container, uses the virtual interfaces.
     fn read(class: &Path) -> Self {
         let text = |dir: &Path, name| fs::read_to_string(dir.join(name)).unwrap_or_default();
         let number = |dir: &Path, name| text(dir, name).trim().parse().unwrap_or(0.0_f64).max(0.0);
@@ -78,7 +81,8 @@ impl UsageSample {
         }
     }
 
-    /// The used shares of `cpus` CPUs, and of the bandwidth in and out. `gigabits` is each interface's speed, or 0.
+    /// Returns the utilization since `before` of `cpus` CPUs, of inbound bandwidth and of outbound
+    /// bandwidth, as fractions. `gigabits` overrides each interface's speed, or is 0.
     fn shares_since(&self, before: &Self, cpus: f64, gigabits: f64) -> [f64; 3] {
         let (now, then) = (self.network, before.network);
         let bits = now.bits(gigabits);
@@ -95,7 +99,7 @@ impl UsageSample {
 
 pub(crate) struct Process {
     started: Duration,
-    /// The start of the current window, and of the next.
+    /// The usage readings at the start of the current measurement window and of the next window.
     readings: Mutex<[UsageSample; 2]>,
 }
 
@@ -143,13 +147,14 @@ impl Process {
         Ok(())
     }
 
-    /// When the broker began to serve, since the Unix epoch.
+    /// Returns the time at which the broker started serving, as a duration since the Unix epoch.
     pub(crate) fn started(&self) -> Duration {
         self.started
     }
 
-    /// Use and limit in the units of Pulsar's load report: CPU in percent of one, memory and buffers in MiB, bandwidth in
-    /// and out in kbit/s. What the system does not report is 0.
+    /// Returns each resource's usage and limit in the units of Pulsar's load report: CPU in percent
+    /// of one CPU, memory and buffers in MiB, and inbound and outbound bandwidth in kbit/s. Values
+    /// that the system does not report are 0.
     pub(crate) fn usage(
         &self,
         sample: &Sample,
@@ -243,7 +248,7 @@ impl Process {
     }
 }
 
-/// Pulsar's metrics about connections of the binary protocol.
+/// Writes Pulsar's metrics about binary protocol connections.
 fn write_connections(out: &mut String, labels: &str, sample: &Sample) -> fmt::Result {
     type Value = fn(&CoreSample) -> u64;
     let families: [(&str, &str, Value); 5] = [
@@ -280,7 +285,8 @@ fn write_connections(out: &mut String, labels: &str, sample: &Sample) -> fmt::Re
     Ok(())
 }
 
-/// Writes a family with one series, unless its value is unknown (not finite).
+/// Writes a metric family with a single series. Writes nothing if the value is unknown (not
+/// finite).
 fn series(out: &mut String, name: &str, help: &str, labels: &str, value: f64) -> fmt::Result {
     if !value.is_finite() {
         return Ok(());

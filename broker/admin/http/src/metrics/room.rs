@@ -1,16 +1,16 @@
-//! The memory of the rows that a scrape collects. A row repeats the name of its topic, so the rows can take more than
-//! the topics and subscriptions themselves.
+//! Limits the memory of the rows that a metrics scrape collects. Each row repeats its topic's name,
+//! so the rows can use more memory than the topics and subscriptions themselves.
 
 use vela_engine::name::TopicName;
 use vela_limiter::{Account, Charge, Kind, Owner};
 
-/// Bytes of one core's rows that are never refused: metrics are needed most when memory is short. A further row is left
-/// out if the account has no room for its tenant.
+/// Bytes of rows per core that are always allowed, because metrics are needed most when memory is
+/// short. Beyond that, a row is omitted if the memory account has no capacity left for its tenant.
 const ASSURED_BYTES: u64 = 2 << 20;
-/// Bytes of a row beside its labels, about.
+/// Approximate size of a row in bytes, excluding its labels.
 const ROW_BYTES: usize = 64;
 
-/// See the module.
+/// The memory budget for the metric rows collected from one core.
 pub(super) struct Room {
     account: Account,
     bytes: u64,
@@ -26,7 +26,8 @@ impl Room {
         }
     }
 
-    /// Charges so many rows of a topic that have these labels. False if they are to be left out.
+    /// Charges memory for `rows` rows of `topic` with these labels. Returns false if the rows must
+    /// be omitted.
     pub(super) fn take(&mut self, topic: &TopicName, labels: &str, rows: usize) -> bool {
         let more = (rows * (labels.len() + ROW_BYTES)) as u64;
         if self.bytes + more > ASSURED_BYTES {

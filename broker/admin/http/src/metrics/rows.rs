@@ -15,17 +15,19 @@ use vela_engine::admin::{
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 
-/// The smallest page requested, in items (topics, subscriptions and clients). Publishes wait while a core builds a
-/// page.
+/// Minimum page size requested from a core, in items (topics, subscriptions and clients). Pages are
+/// kept small because publishes wait while a core builds a page.
 const PAGE_LEAST: usize = 64;
-/// A busy core makes few, long turns, and builds one page in each. So a page gets one item for every so many
-/// microseconds that the previous page took to arrive, which is several times the cost of an item.
+/// Adapts the page size to a core's load. A busy core has few, long event loop iterations, and
+/// builds one page in each. A page therefore gets one item for every this many microseconds that
+/// the previous page took to arrive, which is several times the cost of an item.
 const WAIT_PER_ITEM_US: u128 = 6;
 
-/// Which series the settings enable.
+/// The groups of metric series that the settings enable.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Exposed {
-    /// Topics and subscriptions; otherwise only their namespaces.
+    /// Whether topics and subscriptions get their own series. Otherwise only namespace totals are
+    /// exported.
     pub(super) topics: bool,
     pub(super) consumers: bool,
     pub(super) producers: bool,
@@ -33,21 +35,22 @@ pub(super) struct Exposed {
     pub(super) partitions: bool,
 }
 
-/// The rows collected from one core.
+/// The metric rows collected from one core.
 struct Rows {
     cluster: Arc<str>,
     exposed: Exposed,
-    /// The last topic, while further subscriptions of it may follow, and its labels.
+    /// The current topic, for which more subscriptions may follow, and (next field) its labels.
     open: Option<(TopicName, MetricValues)>,
     labels: String,
-    /// Whether that topic gets rows of its own.
+    /// Whether the current topic gets its own rows.
     is_shown: bool,
     room: Room,
-    /// By namespace.
+    /// Metric totals by namespace.
     sums: BTreeMap<String, MetricValues>,
-    /// The part of those that is of idle topics, and of those that had no room.
+    /// The part of the namespace totals that comes from idle (unloaded) topics, and from topics
+    /// whose rows were omitted for lack of memory.
     idle: BTreeMap<String, MetricValues>,
-    /// The counters of the core.
+    /// The core's own counters.
     totals: Totals,
     topics: Sheet,
     subscriptions: Sheet,
@@ -57,7 +60,7 @@ struct Rows {
     replication: Sheet,
 }
 
-/// Appends a label. The value is chosen by users, so it is escaped.
+/// Appends a label. The value comes from users, so it is escaped.
 fn label(out: &mut String, name: &str, value: &str) {
     if !out.is_empty() {
         out.push(',');
@@ -76,7 +79,8 @@ fn label(out: &mut String, name: &str, value: &str) {
     out.push('"');
 }
 
-/// Appends the labels that name a topic. A segment has the name of its scalable topic, and its id.
+/// Appends the labels that identify a topic. A segment is labeled with its scalable topic's name
+/// and its segment id.
 fn topic_labels(out: &mut String, name: &TopicName, segment: Option<u64>, exposed: Exposed) {
     if let Some(id) = segment {
         label(out, "topic", &name.scalable());
@@ -89,7 +93,7 @@ fn topic_labels(out: &mut String, name: &TopicName, segment: Option<u64>, expose
     }
 }
 
-/// A copy of `labels` with one more label.
+/// Returns a copy of `labels` with one more label.
 pub(super) fn with(labels: &str, name: &str, value: &str) -> String {
     let mut more = String::with_capacity(labels.len() + name.len() + value.len() + 8);
     more.push_str(labels);
@@ -97,8 +101,8 @@ pub(super) fn with(labels: &str, name: &str, value: &str) -> String {
     more
 }
 
-/// Ids are unique only within a connection. Clients with the same name and id share a series, because Prometheus
-/// accepts each series only once.
+/// Adds a row per producer or consumer. Client ids are unique only within a connection, so clients
+/// with the same name and id share a series, because Prometheus rejects duplicate series.
 fn clients(sheet: &mut Sheet, clients: &[ClientMetrics], labels: &str, [name, id]: [&str; 2]) {
     let mut series: BTreeMap<(&str, u64), MetricValues> = BTreeMap::new();
     for client in clients {
@@ -113,7 +117,7 @@ fn clients(sheet: &mut Sheet, clients: &[ClientMetrics], labels: &str, [name, id
     }
 }
 
-/// Adds a row for each cluster with which a topic, or a sum of topics, exchanges messages.
+/// Adds a row for each remote cluster with which a topic, or a sum of topics, replicates messages.
 fn remote_clusters(sheet: &mut Sheet, labels: &str, of: &MetricValues) {
     for (cluster, values) in &of.replication {
         sheet.push(&with(labels, "remote_cluster", cluster), values);
@@ -141,7 +145,7 @@ impl Rows {
         }
     }
 
-    /// Adds a topic, or further subscriptions of the previous one.
+    /// Adds a topic's metrics, or further subscriptions of the previously added topic.
     fn add(&mut self, topic: TopicMetrics) {
         if let Some(mut own) = topic.own {
             self.close();
@@ -154,7 +158,8 @@ impl Rows {
             label(&mut self.labels, "cluster", &self.cluster);
             label(&mut self.labels, "namespace", topic.name.namespace());
             topic_labels(&mut self.labels, &topic.name, topic.segment, self.exposed);
-            // Producers choose the names of source clusters, so those need room even in a sum.
+            // Producers choose the names of source clusters, so those names are charged to the
+            // memory budget even when only totals are exported.
             own.replication.retain(|cluster, it| {
                 it.replicators > 0 || self.room.take(&topic.name, cluster, 1)
             });
@@ -192,7 +197,7 @@ impl Rows {
         }
     }
 
-    /// Completes the last topic.
+    /// Finishes the current topic: adds it to its namespace's totals and writes its rows.
     fn close(&mut self) {
         let Some((name, values)) = self.open.take() else {
             return;
@@ -211,12 +216,13 @@ impl Rows {
         }
     }
 
-    /// Completes the rows after the last page.
+    /// Finishes the rows after the last page.
     fn finish(&mut self, totals: CoreTotals) {
         self.close();
         self.totals = totals.core;
         for sum in self.sums.values_mut() {
-            // Traffic that was counted after a topic was visited is in no total yet.
+            // Replace the summed counters with the core's totals. Traffic counted after a topic was
+            // visited is not in the sums.
             sum.set_totals(Totals::default());
         }
         for (namespace, totals) in totals.namespaces {
@@ -225,7 +231,7 @@ impl Rows {
     }
 }
 
-/// The series of namespaces and of the broker.
+/// Builds the namespace-level and broker-level series.
 fn totals(
     cluster: &str,
     sums: &BTreeMap<String, MetricValues>,
@@ -257,7 +263,8 @@ fn totals(
     sheets
 }
 
-/// The series of idle topics. They have no label `topic`, and complete the sums over those that have one.
+/// Builds the series for idle (unloaded) topics. They have no `topic` label, and make sums over the
+/// per-topic series complete.
 fn of_idle(cluster: &str, sums: &BTreeMap<String, MetricValues>, now_ms: u64) -> [Sheet; 2] {
     let mut sheets = [Level::Idle, Level::Replication].map(|level| Sheet::new(level, now_ms));
     let [topics, replication] = &mut sheets;
@@ -297,7 +304,7 @@ pub(super) async fn collect_columns(
     }
     let (mut sheets, mut sums) = (Vec::new(), BTreeMap::<String, MetricValues>::new());
     let (mut counters, mut idle) = (Totals::default(), sums.clone());
-    // They stay charged while other cores are awaited.
+    // Keep the rows' memory charged while waiting for the other cores.
     let mut rooms = Vec::new();
     while let Some(done) = running.join_next().await {
         let Ok(Some(rows)) = done else {
@@ -321,7 +328,8 @@ pub(super) async fn collect_columns(
             rows.replication,
         ]);
     }
-    // A partial sum would look like a backlog that has vanished, and like a counter reset.
+    // Export totals only if they are complete. A partial sum would look like a vanished backlog and
+    // a counter reset.
     if missing == 0 && scan.is_complete() {
         sheets.extend(totals(&api.cluster, &sums, counters, exposed, now_ms));
         if exposed.topics {

@@ -13,7 +13,8 @@ const SHARD_FULL: &str = "vela_shard_disk_full";
 const METADATA_FAILED: &str = "vela_metadata_failed";
 const METADATA_ERRORS: &str = "vela_metadata_errors_total";
 
-/// A gauge's name, its help, and its value.
+/// A gauge's name, its help text, and the function that reads its value from a shard's table
+/// statistics.
 type TableGauge = (&'static str, &'static str, fn(&TableStats) -> u64);
 
 const TABLES: [TableGauge; 4] = [
@@ -37,7 +38,7 @@ const TABLES: [TableGauge; 4] = [
     ),
 ];
 
-/// Records into the local recorder.
+/// Records the storage metrics in the local recorder.
 pub(super) fn record(sample: &Sample) {
     describe_gauge!(
         ROOM,

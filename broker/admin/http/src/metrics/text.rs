@@ -1,4 +1,4 @@
-//! Formats series as Prometheus text, chunk by chunk as the client reads it.
+//! Formats metric series as Prometheus text, chunk by chunk as the client reads the response.
 
 use super::Scrape;
 use super::columns::Column;
@@ -17,13 +17,13 @@ const CHUNK: usize = 64 << 10;
 
 /// The body of a scrape's response.
 pub(super) struct ScrapeBody {
-    /// The text before the columns.
+    /// The preformatted text that is sent before the topic metrics.
     head: Option<String>,
     columns: VecDeque<Column>,
     /// The family whose HELP and TYPE lines were written last.
     begun: &'static str,
     since: Instant,
-    /// How much of the time since `since` was yielded to other threads.
+    /// The total time since `since` that this thread has yielded to other threads.
     yielded: Duration,
     _scrape: Scrape,
 }
@@ -42,7 +42,7 @@ impl ScrapeBody {
         }
     }
 
-    /// The next chunk; `None` at the end.
+    /// Returns the next chunk of text, or `None` at the end.
     fn chunk(&mut self) -> Option<Vec<u8>> {
         if let Some(head) = self.head.take() {
             return Some(head.into_bytes());
@@ -62,8 +62,9 @@ impl ScrapeBody {
         (!out.is_empty()).then_some(out)
     }
 
-    /// A core that wakes on this thread's CPU may have to wait for the end of a time slice, despite its priority. So
-    /// this thread yields, but for half of the time at most, so that a broker without idle time is still scraped.
+    /// Yields the CPU, because a core that wakes on the same CPU may otherwise wait for the end of
+    /// a time slice despite its higher priority. Yields for at most half of the elapsed time, so
+    /// that a fully loaded broker can still be scraped.
     fn give_way(&mut self) {
         let now = Instant::now();
         if self.yielded <= (now - self.since) / 2 {

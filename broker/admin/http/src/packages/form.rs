@@ -1,4 +1,5 @@
-//! The body of an upload: `multipart/form-data` with the fields `file` and `metadata`, in any order.
+//! Parses the body of a package upload: `multipart/form-data` with the fields `file` and
+//! `metadata`, in any order.
 
 use super::{METADATA_MAX, metadata_too_large, parse_metadata};
 use crate::ApiState;
@@ -14,22 +15,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use vela_control::packages::{PackageMetadata, Upload};
 
-/// Bytes of a form besides its file. More get 400: the parser would keep a preamble or a header of any length.
+/// Maximum bytes of a form other than the file. Larger forms get 400, because the parser would
+/// buffer a preamble or header of any length.
 const OVERHEAD_MAX: u64 = 128 << 10;
 
-/// [`OVERHEAD_MAX`], and what the parser may have read ahead. The buffer of a connection is as large as a header may be.
+/// Returns [`OVERHEAD_MAX`] plus the bytes that the parser may have read ahead. A connection's
+/// buffer is as large as the maximum header size.
 pub(super) fn overhead(api: &ApiState) -> u64 {
     OVERHEAD_MAX + 4 * api.settings().http_max_request_header_size
 }
 
 pub(super) struct Form {
     fields: Multipart<'static>,
-    /// Bytes that the parser has taken, and not given out as a piece of the file.
+    /// Bytes that the parser has consumed but not returned as file content.
     besides_file: Arc<AtomicU64>,
 }
 
 impl Form {
-    /// 415 if the body is of another type.
+    /// Starts parsing a form. Fails with 415 if the body has another content type.
     pub(super) fn new(api: &ApiState, headers: &HeaderMap, body: Unread) -> Result<Self, ApiError> {
         let kind = headers
             .get(header::CONTENT_TYPE)

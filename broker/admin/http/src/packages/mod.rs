@@ -1,4 +1,4 @@
-//! The routes of packages. Files pass through in parts, whatever their size.
+//! The package management routes. Files of any size are streamed in parts.
 
 mod form;
 
@@ -24,16 +24,19 @@ use vela_control::ControlError;
 use vela_control::packages::{self, Download, PART_BYTES, PackageMetadata, PackageName, Upload};
 use vela_limiter::Account;
 
-/// Bytes of a package's name, and of its version. A longer one gets 412.
+/// Maximum length of a package name or version, in bytes. Longer values get 412.
 const NAME_MAX: usize = 255;
-/// Bytes of a version's metadata as JSON. More get 413.
+/// Maximum size of a version's metadata as JSON, in bytes. Larger metadata gets 413.
 const METADATA_MAX: usize = 8 << 10;
-/// What a transfer is charged: a part, and its copies on the way to or from another broker.
+/// Memory charged per upload or download: one part, plus its copies in transit to or from another
+/// broker.
 const TRANSFER_BYTES: u64 = 4 * PART_BYTES;
-/// Parts that are on their way to or from shards. Further ones wait, because the shard's broker cannot refuse them.
+/// Maximum number of package parts in flight to or from shards. Further parts wait here, because
+/// the shard's broker cannot reject them.
 const PARTS: u64 = 4;
 
-/// What uploads and downloads share. They last long, so they stay out of the pools of other requests.
+/// The resource pools for package uploads and downloads. Transfers are long-running, so they do not
+/// use the pools of other requests.
 #[derive(Clone)]
 pub(super) struct Transfers {
     memory: MemoryPool,
@@ -65,7 +68,8 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// The paths of lists leave the version empty, or the name too.
+/// Extracts a package name from the path. On list routes, the version is empty, and possibly the
+/// name too.
 impl FromRequestParts<ApiState> for PackageName {
     type Rejection = ApiError;
 
@@ -150,7 +154,7 @@ async fn delete(api: ApiState, name: PackageName) -> ApiResult {
     to_its_end(async move { Ok(packages::delete(&api, &name).await?) }).await
 }
 
-/// Runs a change of several steps even if the client disconnects.
+/// Runs a multi-step change to completion, even if the client disconnects.
 async fn to_its_end(
     change: impl Future<Output = Result<(), ApiError>> + Send + 'static,
 ) -> ApiResult {
@@ -203,7 +207,7 @@ async fn download(api: ApiState, name: PackageName) -> ApiResult {
         (api, file, Arc::new(lease)),
         |(api, mut file, lease)| async {
             let _place = api.transfers.parts.take(api.owner()).await;
-            // The last part outlives the stream.
+            // Each part holds the memory reservation, because the last part outlives the stream.
             let part = file.next().await?.map(|it| leased(it, Arc::clone(&lease)));
             Ok::<_, ControlError>(part.map(|part| (part, (api, file, lease))))
         },

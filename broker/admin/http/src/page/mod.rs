@@ -1,5 +1,5 @@
-//! Routes that only the web page uses, and that change with it. Its lists of topics are in `diagnosis`, and its
-//! files in `ui`.
+//! Routes that only the web UI uses, and that may change with it. The web UI's topic lists are in
+//! `diagnosis`, and its static files are in `ui`.
 
 mod messages;
 
@@ -41,8 +41,8 @@ fn topic_routes(domain: &str) -> Routes {
         )
 }
 
-/// The role of the request, whether it is a super user, and the tenants that it administers. The page chooses its start
-/// page by this.
+/// Returns the caller's role, whether the role is a super user, and the tenants that it
+/// administers. The web UI uses this to choose its start page.
 async fn access(api: ApiState, actor: Actor) -> ApiResult {
     let tenants = api.store.list(Table::Tenant.all().into()).await?;
     let authorizer = Authorizer::of(&api.settings());

@@ -1,4 +1,4 @@
-//! The answers to changes of the documents of namespaces and topics.
+//! Applies changes to namespace and topic policies, and builds the HTTP responses.
 
 use crate::response::{ApiError, no_content};
 use crate::target::TopicTarget;
@@ -8,7 +8,8 @@ use vela_metadata::Document;
 use vela_metadata::policy::topic::PolicyScope;
 use vela_metadata::policy::{PolicyError, PolicySources};
 
-/// `absent` is the reason of the 404 for a namespace that is missing or being deleted.
+/// Modifies a namespace's policies. `absent` is the 404 message for a namespace that is missing or
+/// being deleted.
 pub(super) async fn change_namespace(
     api: &ApiState,
     name: &str,

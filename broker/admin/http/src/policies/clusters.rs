@@ -1,4 +1,4 @@
-//! The routes for the clusters of a namespace and of a topic.
+//! The routes for the replication clusters of namespaces and topics.
 
 use crate::body::{self, RequestBody};
 use crate::params::Params;

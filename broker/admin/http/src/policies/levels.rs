@@ -1,4 +1,5 @@
-//! For the web page and `vela policies`: the value that each policy has on a topic, its namespace and the broker.
+//! Reports each policy's value at the topic, namespace and broker level, for the web UI and
+//! `vela policies`.
 
 use super::with_sources;
 use crate::target::{NamespacePath, TopicTarget};
@@ -24,7 +25,8 @@ pub(crate) async fn of_topic(api: ApiState, target: TopicTarget) -> ApiResult {
     with_sources(&api, &target.name, &own, levels).await
 }
 
-/// `{"topic":...,"namespace":...,"broker":...}` for each policy of a topic, and for those of a namespace that have members.
+/// Responds with `{"topic":...,"namespace":...,"broker":...}` for each topic policy, and for each
+/// namespace-only policy whose value is an object.
 fn levels(sources: &PolicySources<'_>) -> Response {
     let of_namespaces = Policy::all(PolicyLevel::Namespace).filter(|(policy, _)| {
         policy.name(PolicyLevel::Topic).is_empty() && policy.members().is_some()

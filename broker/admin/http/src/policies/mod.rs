@@ -1,4 +1,5 @@
-//! The routes of policies. Most are generated from the table in [`vela_metadata::policy`].
+//! The routes for namespace and topic policies. Most are generated from the policy table in
+//! [`vela_metadata::policy`].
 
 mod change;
 mod clusters;
@@ -77,7 +78,8 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// The answer to GET of a policy.
+/// Builds the response to a GET of a policy. For an unset policy, the response depends on the
+/// policy, as in Pulsar.
 fn answer(api: &ApiState, policy: &Policy, place: &PolicyPlace, value: Option<&Value>) -> Response {
     match (value, place.unset) {
         (Some(value), _) => response::value(value),
@@ -88,7 +90,7 @@ fn answer(api: &ApiState, policy: &Policy, place: &PolicyPlace, value: Option<&V
     }
 }
 
-/// Which of a topic's two sets of policies a request is about.
+/// Returns whether a request addresses a topic's local or global policies.
 fn scope_of(policy: &Policy, params: &Params) -> PolicyScope {
     match policy.has_global_form && params.flag("isGlobal") {
         true => PolicyScope::Global,
@@ -96,7 +98,8 @@ fn scope_of(policy: &Policy, params: &Params) -> PolicyScope {
     }
 }
 
-/// Calls `read` with a topic's policies `own`, those of its namespace, and the settings.
+/// Calls `read` with the topic's own policies (`own`), its namespace's policies and the broker
+/// settings.
 async fn with_sources<T>(
     api: &ApiState,
     topic: &TopicName,

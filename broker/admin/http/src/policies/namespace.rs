@@ -1,4 +1,4 @@
-//! The routes that the table of policies gives a namespace.
+//! The namespace-level routes that are generated from the policy table.
 
 use super::answer;
 use super::change::change_namespace;
@@ -93,12 +93,14 @@ pub(super) async fn remove(
     api: ApiState,
     Path((tenant, name)): NamespacePath,
 ) -> ApiResult {
-    // As in Pulsar, the document goes on to show this switch.
+    // As in Pulsar, removing this policy sets it to false, so that it still appears in the policies
+    // document.
     let left = policy.is(&policy::DISPATCHER_PAUSE).then_some(false.into());
     store(&api, &format!("{tenant}/{name}"), policy, left.as_ref()).await
 }
 
-/// DELETE of a policy that cannot be removed. As in Pulsar, its name is taken for a bundle's.
+/// Handles DELETE of a policy that cannot be removed. As in Pulsar, the policy name is interpreted
+/// as an invalid bundle range.
 async fn no_bundle(name: &str) -> ApiResult {
     Err(response::failed(&format!("Invalid bundle range: {name}")))
 }

@@ -78,7 +78,7 @@ pub(super) async fn set_property(
     change_properties(&api, &tenant, &name, change).await
 }
 
-/// Responds with the previous value.
+/// Removes a namespace property, and responds with its previous value.
 pub(super) async fn remove_property(
     api: ApiState,
     Path((tenant, name, key)): Path<(String, String, String)>,
@@ -91,9 +91,10 @@ pub(super) async fn remove_property(
     Ok(response::text_of(before.get(&key)))
 }
 
-/// Not part of the document that clients see.
+/// The stored field for the anti-affinity group. It is hidden from the policies document that
+/// clients see.
 pub(super) const AFFINITY: &str = "antiAffinity";
-/// Most bytes of the anti-affinity group.
+/// Maximum length of the anti-affinity group name, in bytes.
 pub(super) const AFFINITY_MAX: usize = 4096;
 
 pub(super) async fn affinity(api: ApiState, Path((tenant, name)): NamespacePath) -> ApiResult {
@@ -101,7 +102,7 @@ pub(super) async fn affinity(api: ApiState, Path((tenant, name)): NamespacePath)
     Ok(response::text_of(stored.get(AFFINITY)))
 }
 
-/// Kept as it was sent, as in Pulsar.
+/// Sets the anti-affinity group. As in Pulsar, the request body is stored verbatim.
 pub(super) async fn set_affinity(
     api: ApiState,
     Path((tenant, name)): NamespacePath,

@@ -1,4 +1,5 @@
-//! The routes of backlog quotas. A parameter says which of the two policies is meant.
+//! The backlog quota routes. The `backlogQuotaType` parameter selects the size quota or the time
+//! quota.
 
 use super::{namespace, scope_of, topic, with_sources};
 use crate::body::{self, RequestBody};
@@ -40,7 +41,7 @@ pub(super) async fn set_quota(
     body: RequestBody,
 ) -> ApiResult {
     let (quota, body) = (quota_of(&params)?, body.json()?);
-    // A missing namespace is reported before a wrong value.
+    // Report a missing namespace before an invalid value.
     api.store.policies(&tenant, &name).await?;
     let name = format!("{tenant}/{name}");
     let value = body::policy(body, quota, Namespace, &name)?;
@@ -60,7 +61,8 @@ pub(super) async fn topic_quotas(api: ApiState, target: TopicTarget, params: Par
         return Ok(by_type(|it| it.stored(Topic, &own, &api.cluster)));
     }
     with_sources(&api, &target.name, &scope.applied(document), |sources| {
-        // As in Pulsar, a topic's own quota is shown alone, though it inherits the other type.
+        // As in Pulsar, if a topic has its own quota of one type, only that quota is shown, even
+        // though the topic inherits the other type.
         let has_own = QUOTAS.iter().any(|it| sources.at(Topic, it).is_some());
         by_type(|it| sources.inherited(it, if has_own { Topic } else { Broker }))
     })
@@ -74,7 +76,7 @@ pub(super) async fn set_topic_quota(
     body: RequestBody,
 ) -> ApiResult {
     let (quota, body) = (quota_of(&params)?, body.json()?);
-    // A missing topic is reported before a wrong value.
+    // Report a missing topic before an invalid value.
     topic_policies(&api, &target.name).await?;
     let value = body::policy(body, quota, Topic, target.name.as_str())?;
     topic::store(quota, api, target, params, value).await

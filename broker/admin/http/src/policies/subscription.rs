@@ -1,5 +1,5 @@
-//! The dispatch rate of one subscription. It is kept with its topic's policies, and may be set before the subscription
-//! exists.
+//! The routes for one subscription's dispatch rate. The rate is stored with the topic's policies,
+//! and may be set before the subscription exists.
 
 use super::change::change_topic;
 use super::{scope_of, with_sources};

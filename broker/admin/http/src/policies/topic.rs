@@ -1,4 +1,4 @@
-//! The routes that the table of policies gives a topic.
+//! The topic-level routes that are generated from the policy table.
 
 use super::change::{change_topic, remove_all};
 use super::quotas::{remove_topic_quota, set_topic_quota, topic_quotas};

@@ -23,7 +23,8 @@ use vela_engine::scalable::{Change, MAX_ACTIVE, ScalableTopic, Segment};
 use vela_metadata::Table;
 
 const BASE: &str = "/admin/v2/scalable/{tenant}/{namespace}";
-/// Most bytes of a topic's properties, which each change of its layout writes again. More are refused.
+/// Maximum size of a scalable topic's properties in bytes, because every layout change rewrites
+/// them. Larger properties are rejected.
 const PROPERTIES_MAX: u64 = 64 << 10;
 
 pub(super) fn routes() -> Routes {
@@ -45,7 +46,8 @@ pub(super) fn routes() -> Routes {
         .merge(permissions::topic_routes(BASE))
 }
 
-/// A number of the query, with 412 for any other text.
+/// Parses a numeric query parameter. Fails with 412 if it is not a number, or is missing and has no
+/// default.
 fn count(params: &Params, name: &str, default: Option<u32>) -> Result<u32, ApiError> {
     let given = params.get(name).map_or(default, |text| text.parse().ok());
     given.ok_or_else(|| response::failed(&format!("{name} must be a whole number of at least 1")))
@@ -134,7 +136,8 @@ fn segment_json(stored: &StoredTopic, segment: &Segment, children: &[u64]) -> Va
 async fn show(api: ApiState, target: TopicTarget) -> ApiResult {
     let stored = StoredTopic::load(&api, &target.name).await?;
     let (record, children) = (&stored.record, stored.record.children());
-    // The tree of the answer takes about as much as a parsed body of the layout's size.
+    // The response's JSON tree needs about as much memory as a parsed request body of the layout's
+    // size.
     let _lease = api
         .answers
         .reserve(

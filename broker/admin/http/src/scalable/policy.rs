@@ -1,4 +1,5 @@
-//! The policies of scaling: a topic's own, in its record, and a namespace's.
+//! The routes for auto-scaling policies, at the topic level (stored in the topic's record) and at
+//! the namespace level.
 
 use super::BASE;
 use crate::body::{self, RequestBody};
@@ -36,7 +37,8 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// The overrides in a body; 412 if they do not agree with what they leave of `inherited`.
+/// Parses the policy overrides in a request body. Fails with 412 if combining them with `inherited`
+/// gives an invalid policy.
 fn checked(body: Option<&RequestBody>, inherited: Policy) -> Result<Option<Overrides>, ApiError> {
     let Some(given) = body
         .map(RequestBody::json)
@@ -53,7 +55,7 @@ fn checked(body: Option<&RequestBody>, inherited: Policy) -> Result<Option<Overr
     Ok(Some(overrides))
 }
 
-/// As in Pulsar, a policy that is not set is an empty body.
+/// Builds the response for a policy. As in Pulsar, an unset policy gives an empty body.
 fn shown(policy: Option<Value>) -> ApiResult {
     let policy = policy.filter(|it| !it.is_null());
     Ok(policy.map_or_else(|| StatusCode::OK.into_response(), |it| response::value(&it)))

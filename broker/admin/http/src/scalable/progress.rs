@@ -1,4 +1,5 @@
-//! How far the subscriptions of a scalable topic have come, as the metadata store has it.
+//! The progress of a scalable topic's subscriptions through its segments, as recorded in the
+//! metadata store.
 
 use crate::ApiState;
 use crate::response::ApiError;
@@ -8,7 +9,8 @@ use vela_engine::name::TopicName;
 use vela_engine::scalable::{ScalableTopic, Segment};
 use vela_metadata::Table;
 
-/// The durable subscriptions by name: whether each was created for queue consumers, and the segments that it has drained.
+/// A scalable topic's durable subscriptions by name. Each has a flag for whether it was created for
+/// queue consumers, and the ids of the segments that it has fully consumed (drained).
 pub(crate) struct Progress(BTreeMap<String, (bool, BTreeSet<u64>)>);
 
 impl Progress {
@@ -36,7 +38,8 @@ impl Progress {
         self.0.keys().map(String::as_str)
     }
 
-    /// `None` if there is no such durable subscription.
+    /// Returns whether a subscription was created for queue consumers, or `None` if there is no
+    /// such durable subscription.
     pub(crate) fn is_queue(&self, name: &str) -> Option<bool> {
         self.0.get(name).map(|it| it.0)
     }
@@ -45,12 +48,14 @@ impl Progress {
         self.0.get(name).is_some_and(|it| it.1.contains(&id))
     }
 
-    /// The segments that the stream consumers of a subscription are given now, by id.
+    /// Returns the segments that a subscription's stream consumers can currently read, ordered by
+    /// id.
     pub(crate) fn readable<'a>(&self, record: &'a ScalableTopic, name: &str) -> Vec<&'a Segment> {
         record.readable(|id| self.is_drained(name, id))
     }
 
-    /// The ids of the segments that they are given only when they have drained an ancestor.
+    /// Returns the ids of the segments that a subscription's stream consumers cannot read until
+    /// they have drained an ancestor.
     pub(crate) fn waiting(&self, record: &ScalableTopic, name: &str) -> BTreeSet<u64> {
         let mut unread = BTreeSet::from_iter(self.readable(record, name).iter().map(|it| it.id));
         let waiting = record.segments().iter().filter(|segment| {
@@ -59,7 +64,7 @@ impl Progress {
         waiting.map(|it| it.id).collect()
     }
 
-    /// About what it takes in memory, in bytes.
+    /// Returns the approximate memory size in bytes.
     pub(crate) fn bytes(&self) -> usize {
         let each = self.0.iter().map(|(name, it)| {
             name.len() + 2 * (size_of_val(name) + size_of_val(it) + it.1.len() * size_of::<u64>())

@@ -1,4 +1,4 @@
-//! The statistics of a scalable topic and of its segments, with the names that Pulsar gives them.
+//! The stats of a scalable topic and its segments, with Pulsar's field names.
 
 use super::BASE;
 use super::progress::Progress;
@@ -23,9 +23,10 @@ use vela_engine::admin::{
 use vela_engine::name::TopicName;
 use vela_engine::scalable::Segment;
 
-/// Segments whose whole statistics are held at once. Only a few figures of each stay.
+/// Maximum number of segments whose full stats are in memory at once. Only a few values of each
+/// segment are kept afterwards.
 const AT_ONCE: usize = 16;
-/// About what the address and the version of a client take, with its place in a map.
+/// Approximate memory of a client's address and version, including their map entry.
 const CLIENT_BYTES: usize = 512;
 const OLDEST: &str = "oldestBacklogMessageAgeSeconds";
 
@@ -35,10 +36,11 @@ pub(super) fn routes() -> Routes {
         .route("/segments/{id}/stats", get(InspectTopic, of_segment))
 }
 
-/// The traffic and the size of a segment, or of several.
+/// The traffic and size of one segment, or the sum over several segments.
 #[derive(Copy, Clone, Default)]
 struct Load {
-    /// Messages in, bytes in, messages out, bytes out: per second, and since the segments were loaded.
+    /// Messages in, bytes in, messages out and bytes out: per second, and (next field) totals since
+    /// the segments were loaded.
     rates: [f64; 4],
     counters: [u64; 4],
     storage: u64,
@@ -84,7 +86,7 @@ impl Load {
     }
 }
 
-/// A subscription on one segment, or on all.
+/// A subscription's stats on one segment, or summed over all segments.
 #[derive(Copy, Clone, Default)]
 struct Cursor {
     backlog: u64,
@@ -135,16 +137,17 @@ struct Subscription {
     messages_out: u64,
     redeliver_rate: f64,
     ack_rate: f64,
-    /// Of its consumers; `None` without any.
+    /// Whether the subscription's consumers are queue consumers. `None` if there are no consumers.
     is_queue: Option<bool>,
-    /// Sorted by the ids of the segments.
+    /// The subscription's stats per segment, sorted by segment id.
     cursors: Vec<(u64, Cursor)>,
-    /// By name, each with the segments that it reads.
+    /// The consumers by name, each with the ids of the segments that it reads.
     consumers: BTreeMap<String, (ConsumerStats, Vec<u64>)>,
 }
 
 impl Subscription {
-    /// Returns about how many bytes it has grown by.
+    /// Adds the subscription's stats on segment `id`. Returns the approximate growth in memory, in
+    /// bytes.
     fn add(&mut self, id: u64, stats: SubscriptionStats) -> usize {
         let mut bytes = 2 * size_of::<(u64, Cursor)>();
         self.total.add(&stats);
@@ -184,7 +187,8 @@ impl Subscription {
         let waiting = is_ordered.then(|| progress.waiting(&stored.record, name));
         let segments = stored.record.segments().iter().filter_map(move |segment| {
             let found = self.cursors.binary_search_by_key(&segment.id, |it| it.0);
-            // A segment that no client has opened gets its cursors with its first one.
+            // A segment that no client has opened has no cursors yet, so show empty stats for a
+            // registered subscription.
             let cursor = found.ok().and_then(|at| Some(self.cursors.get(at)?.1));
             let cursor = cursor.or(registered.map(|_| Cursor::default()))?;
             let is_blocked = waiting.as_ref().is_some_and(|it| it.contains(&segment.id));
@@ -211,15 +215,16 @@ impl Subscription {
     }
 }
 
-/// The statistics of all segments, added.
+/// The stats of a scalable topic, aggregated over all segments.
 #[derive(Default)]
 struct Sum {
     total: Load,
     loads: BTreeMap<u64, Load>,
-    /// By name and 0, or by address and a number from 1.
+    /// The producers. The key is the name and 0 for a user-named producer, or else the connection's
+    /// address and a 1-based ordinal.
     producers: BTreeMap<(String, u32), ProducerStats>,
     subscriptions: BTreeMap<String, Subscription>,
-    /// About what this takes in memory.
+    /// The approximate memory size of this value, in bytes.
     bytes: usize,
 }
 
@@ -231,7 +236,7 @@ impl Sum {
         })
     }
 
-    /// Segments are added in the order of their ids.
+    /// Adds one segment's stats. Segments must be added in order of their ids.
     fn add(&mut self, id: u64, stats: TopicStats) {
         self.total.add(&stats);
         self.loads.entry(id).or_default().add(&stats);
@@ -239,7 +244,8 @@ impl Sum {
         let mut unnamed = BTreeMap::<String, u32>::new();
         for mut producer in stats.publishers {
             let name = without_segment(&producer.name, id).to_owned();
-            // The broker names a producer anew on each segment. Those of one connection are matched by their order.
+            // The broker generates a different producer name on each segment, so match such
+            // producers by their order within a connection.
             let key = match producer.peer.as_ref().filter(|_| !producer.user_named) {
                 Some(SessionInfo { address, .. }) => {
                     let count = unnamed.entry(address.clone()).or_default();
@@ -282,7 +288,8 @@ impl Sum {
     }
 }
 
-/// The statistics of segments, with the peers of their clients. One that no client has opened is empty.
+/// Returns the stats of `segments`, including their clients' addresses and versions. A segment that
+/// no client has opened has empty stats.
 async fn ask(
     api: &ApiState,
     stored: &StoredTopic,
@@ -307,7 +314,7 @@ async fn ask(
     Ok((all, lease))
 }
 
-/// The broker that has a segment. `own` is the name of this one.
+/// Returns the name of the broker that owns a segment. `own` is the local broker's name.
 fn owner_of(api: &ApiState, segment: &TopicName, own: &str) -> Value {
     let shard = segment.shard(api.cores.routing.shards());
     match &api.peers {
@@ -316,7 +323,7 @@ fn owner_of(api: &ApiState, segment: &TopicName, own: &str) -> Value {
     }
 }
 
-/// Adds a time, unless it is 0.
+/// Adds a timestamp member, unless `ms` is 0.
 fn with_time<'a>(members: Members<'a>, name: &str, ms: u64) -> Members<'a> {
     match ms {
         0 => members,

@@ -20,7 +20,7 @@ pub(super) fn routes() -> Routes {
         .route("/skip-all", post(UseSubscription, skip_all))
 }
 
-/// Creates a subscription at the first message, unless it exists.
+/// Creates a subscription at the earliest message, unless the subscription exists.
 async fn create(api: ApiState, target: TopicTarget, params: Params) -> ApiResult {
     let (topic, name) = (&target.name, target.part("subscription"));
     let queue = match params.get("type").unwrap_or("STREAM") {
@@ -35,7 +35,8 @@ async fn create(api: ApiState, target: TopicTarget, params: Params) -> ApiResult
     no_content(subscriptions::create(&api, topic, name, queue).await)
 }
 
-/// As in Pulsar, a missing subscription is no error, and consumers are closed.
+/// Deletes a subscription. As in Pulsar, a missing subscription is not an error, and connected
+/// consumers are closed.
 async fn remove(api: ApiState, target: TopicTarget) -> ApiResult {
     no_content(subscriptions::unsubscribe(&api, &target.name, target.part("subscription")).await)
 }

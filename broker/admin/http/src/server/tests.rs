@@ -20,7 +20,7 @@ fn rest(mut stream: TcpStream) -> String {
         .set_read_timeout(Some(Duration::from_secs(30)))
         .unwrap();
     let mut text = String::new();
-    // A reset is an end as well.
+    // A connection reset also counts as a close.
     let _ = stream.read_to_string(&mut text);
     text
 }
@@ -44,13 +44,13 @@ fn an_idle_or_slow_client_is_disconnected() {
     let text = rest(stream);
     assert!(text.starts_with("HTTP/1.1 408 "), "{text}");
     assert!(text.contains("httpServerIdleTimeout"), "{text}");
-    // An idle connection that has had its answer.
+    // A connection that has received its response and then stays idle is closed too.
     let mut stream = http.connect();
     stream.write_all(HEALTH).unwrap();
     assert!(rest(stream).starts_with("HTTP/1.1 200 "));
 }
 
-/// The answer never fits into the socket's buffers.
+/// The test's responses are too large for the socket buffers, so the server blocks on writing.
 #[test]
 fn a_client_that_does_not_read_is_disconnected() {
     let http = http(|settings| {
@@ -62,9 +62,9 @@ fn a_client_that_does_not_read_is_disconnected() {
     stream
         .set_write_timeout(Some(Duration::from_millis(200)))
         .unwrap();
-    // Until the server takes no more, or has given up.
+    // Send requests until the server stops reading or closes the connection.
     while stream.write_all(&request).is_ok() {}
-    // Its permit is eventually free for another client.
+    // The connection's permit eventually becomes free for another client.
     http.is_served();
 }
 
@@ -158,7 +158,7 @@ fn bodies_and_headers_are_bounded() {
     let got = http.json("PUT", "/admin/v2/clusters/b", &put(2001));
     assert_eq!(got.status, 413);
     assert!(got.body.contains("httpMaxRequestSize"), "{}", got.body);
-    // Without a length, too.
+    // The limit also applies to a chunked body without a `Content-Length`.
     let mut stream = http.connect();
     let chunk = format!("3e8\r\n{}\r\n", "x".repeat(1000));
     let head = "PUT /admin/v2/clusters/c HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n";

@@ -1,4 +1,5 @@
-//! `/admin/v2/broker-stats/topics`: this broker's loaded topics by namespace, bundle and domain, in Pulsar's older form.
+//! `/admin/v2/broker-stats/topics`: the stats of this broker's loaded topics by namespace, bundle
+//! and domain, in Pulsar's legacy format.
 
 use super::{StatsView, find_peers};
 use crate::answer::{self, Json, Members, Writer};
@@ -14,19 +15,20 @@ use vela_control::error::shards_moving;
 use vela_engine::admin::{Answer, InternalStats, TopicRequest, TopicStats};
 use vela_engine::name::{Domain, TopicName};
 
-/// The pause before the topics are listed again, if a shard has moved meanwhile.
+/// Delay before listing the topics again, if a shard moved during the listing.
 const RETRY: Duration = Duration::from_millis(5);
-/// Topics that are requested at once. Of all others only the names are in memory.
+/// Number of topics whose stats are fetched at once. For all other topics, only the names are in
+/// memory.
 const PAGE: usize = 32;
 
-/// The fields that are the same as in a topic's own statistics.
+/// The fields that are copied unchanged from a topic's regular stats.
 const TOPIC: &str = "publishers replication averageMsgSize msgRateIn msgRateOut msgThroughputIn msgThroughputOut \
     storageSize backlogSize";
 const SUBSCRIPTION: &str = "consumers msgBacklog msgRateExpired msgRateOut messageAckRate msgThroughputOut \
     msgRateRedeliver type blockedSubscriptionOnUnackedMsgs unackedMessages msgDropRate filterProcessedMsgCount \
     filterAcceptedMsgCount filterRejectedMsgCount filterRescheduledMsgCount";
 
-/// The names of the loaded topics, sorted by namespace and name.
+/// Returns the names of the loaded topics, sorted by namespace and name.
 async fn loaded(api: &ApiState) -> Result<Vec<TopicName>, ApiError> {
     let deadline = Instant::now() + api.cores.timeout;
     while Instant::now() < deadline {
@@ -100,7 +102,7 @@ async fn write_domain(
         let (answers, _lease) = reports::ask(api, names, &requests).await?;
         let mut found = Vec::new();
         for (name, answers) in names.iter().zip(answers.chunks(requests.len())) {
-            // Otherwise the topic was deleted meanwhile.
+            // Any other response means that the topic was deleted in the meantime.
             if let [Answer::Stats(stats), Answer::Internal(internal)] = answers {
                 found.push((name, stats.as_ref(), internal));
             }

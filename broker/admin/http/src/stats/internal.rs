@@ -35,7 +35,7 @@ pub(super) async fn of_topic(
     }
 }
 
-/// Those of the partitions that exist, by name.
+/// Returns the internal stats of each existing partition, by partition name.
 pub(super) async fn of_partitions(
     api: &ApiState,
     target: &TopicTarget,
@@ -146,7 +146,8 @@ fn compacted_ledger(stats: &InternalStats) -> Value {
     json!({ "ledgerId": id, "entries": entries, "size": size, "offloaded": false, "underReplicated": false })
 }
 
-/// Ranges as Pulsar writes them: open below, closed above.
+/// Formats a cursor's acknowledged ranges as Pulsar does, with an exclusive lower bound and an
+/// inclusive upper bound.
 fn ranges(stats: &CursorStats) -> String {
     let each: Vec<String> = stats
         .ranges
@@ -180,7 +181,7 @@ fn cursor(stats: &CursorStats, persistent: bool) -> Value {
         "waitingReadOp": stats.waiting,
         "pendingReadOps": 0,
         "messagesConsumedCounter": stats.consumed,
-        // Cursors are part of the log, and have no ledger of their own.
+        // Vela stores cursors in the shard's log, so they have no ledger of their own.
         "cursorLedger": -1,
         "cursorLedgerLastEntry": -1,
         "individuallyDeletedMessages": ranges(stats),

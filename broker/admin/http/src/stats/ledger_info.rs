@@ -11,7 +11,8 @@ use serde_json::{Map, Value, json};
 use vela_engine::admin::{Answer, CursorStats, InternalStats, TopicRequest, TopicStats};
 use vela_log::Position;
 
-/// Cursors are part of the log, and have no ledger of their own.
+/// The ledger id reported for cursors. Vela stores cursors in the shard's log, so they have no
+/// ledger of their own.
 const NO_LEDGER: i64 = -1;
 
 fn check_persistent(target: &TopicTarget) -> Result<(), ApiError> {
@@ -36,7 +37,8 @@ pub(super) async fn internal_info(api: ApiState, target: TopicTarget) -> ApiResu
     .await
 }
 
-/// Pulsar also gives the version and the dates of each record in its metadata store. Vela has no such records.
+/// Builds the `internal-info` response. Pulsar also reports the version and dates of each metadata
+/// store record, but Vela has no such records.
 fn info(stats: &InternalStats) -> Members<'_> {
     let ledgers = stats.ledgers.iter().map(|ledger| {
         json!({
@@ -64,7 +66,7 @@ fn info(stats: &InternalStats) -> Members<'_> {
 }
 
 fn cursor_info(cursor: &CursorStats) -> Members<'_> {
-    // As in Pulsar, a range is open below.
+    // As in Pulsar, a range's lower bound is exclusive.
     let range = |(first, last): &(Position, Position)| json!({ "from": position(Position::new(first.ledger, first.entry - 1)), "to": position(*last) });
     Members::of(json!({ "cursorsLedgerId": NO_LEDGER, "markDelete": position(cursor.mark_delete) }))
         .with(
@@ -77,7 +79,8 @@ fn position(at: Position) -> Value {
     json!({ "ledgerId": at.ledger, "entryId": at.entry })
 }
 
-/// Pulsar estimates these figures without loading the topic. Here they are exact, and count entries as Pulsar does.
+/// Returns a topic's offline backlog report. Pulsar estimates these figures without loading the
+/// topic. Vela's figures are exact, and count entries as Pulsar does.
 pub(super) async fn backlog(api: ApiState, target: TopicTarget, headers: HeaderMap) -> ApiResult {
     check_persistent(&target)?;
     target.one(

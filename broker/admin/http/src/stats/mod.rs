@@ -1,4 +1,4 @@
-//! Statistics of topics as JSON, with the names that Pulsar gives them.
+//! Topic stats as JSON, with Pulsar's field names.
 
 mod broker;
 pub(super) mod internal;
@@ -61,16 +61,18 @@ type Peers = BTreeMap<SessionRef, SessionInfo>;
 struct StatsView {
     publishers: bool,
     consumers: bool,
-    /// The size of each subscription's backlog.
+    /// Whether to include the size of each subscription's backlog.
     backlog_sizes: bool,
     persistent: bool,
     owner: String,
     peers: Arc<Peers>,
-    /// A sum has no peers: its publishers and consumers keep only the fields that can be added.
+    /// True for stats aggregated over partitions, where publishers and consumers keep only the
+    /// fields that can be summed.
     is_anonymous: bool,
 }
 
-/// After a start or an unload, the time of the last publish is that of the last stored message.
+/// Fills in the last publish time from the last stored message, if the time is unknown after a
+/// restart or an unload.
 async fn find_last_publish(
     cores: &CoreClient,
     name: &TopicName,
@@ -89,7 +91,7 @@ async fn find_last_publish(
     }
 }
 
-/// The address and client version of each connection that the statistics name.
+/// Returns the address and client version of each connection that appears in the stats.
 async fn find_peers(cores: &CoreClient, stats: &[&TopicStats]) -> Result<Peers, ApiError> {
     let mut sessions: BTreeMap<CoreId, BTreeSet<SessionRef>> = BTreeMap::new();
     for stats in stats.iter().filter(|stats| stats.owner.is_none()) {
@@ -118,7 +120,8 @@ async fn find_peers(cores: &CoreClient, stats: &[&TopicStats]) -> Result<Peers, 
     Ok(peers)
 }
 
-/// Adds what another broker cannot find out: whose statistics these are, and the peers of this broker's sessions.
+/// Completes stats before they are sent to another broker, by adding the owner broker's name and
+/// the addresses and versions of local clients.
 pub(super) async fn prepare_for_peer(
     cores: &CoreClient,
     stats: &mut TopicStats,
@@ -129,7 +132,8 @@ pub(super) async fn prepare_for_peer(
     Ok(())
 }
 
-/// Gives the clients of this broker their peers. Statistics from another broker have them already.
+/// Fills in the address and version of each local client. Stats from another broker already have
+/// them.
 pub(super) async fn name_peers(cores: &CoreClient, all: &mut [TopicStats]) -> Result<(), ApiError> {
     let peers = find_peers(cores, &Vec::from_iter(&*all)).await?;
     let peer = |session| Some(peers.get(&session).cloned().unwrap_or_default());
@@ -176,7 +180,8 @@ async fn stats(
     .await
 }
 
-/// The 404 for a missing topic. A partition that is not yet created has its own text.
+/// Returns the 404 error for a missing topic. A partition that has not been created yet gets a
+/// different message.
 async fn absent(api: &ApiState, target: &TopicTarget) -> Result<ApiError, ApiError> {
     Ok(match api.store.parent(&target.name).await? {
         Some(_) => response::not_found("Topic partitions were not yet created"),
@@ -219,7 +224,8 @@ async fn partitioned_stats(
     let urls = api.urls(&headers);
     let view = StatsView::new(&target, &params, urls.broker_id, peers);
     let sum = sum(&all);
-    // The web page names each client, by its connection to the first partition that it uses.
+    // With `withPeers`, which the web UI uses, each client is identified by its connection to the
+    // first partition that it uses.
     let of_sum = StatsView {
         is_anonymous: !params.flag("withPeers"),
         ..view.clone()
@@ -245,7 +251,7 @@ async fn partitioned_stats(
     .await
 }
 
-/// The fields that name a client.
+/// The stats fields that identify a client.
 const PEER: [&str; 7] = [
     "accessMode",
     "activeConsumerName",
@@ -256,17 +262,17 @@ const PEER: [&str; 7] = [
     "producerName",
 ];
 
-/// Key-value pairs as a JSON object.
+/// Converts key-value pairs to a JSON object.
 fn texts(named: &[(String, String)]) -> Value {
     named.iter().cloned().collect()
 }
 
-/// Bytes per message of the last window.
+/// Returns the average message size in bytes over the last rate window.
 pub(super) fn average(throughput: f64, rate: f64) -> f64 {
     if rate > 0.0 { throughput / rate } else { 0.0 }
 }
 
-/// Seconds since a time in milliseconds, if there is one.
+/// Returns the seconds elapsed since the timestamp `at_ms`, or `None` if the timestamp is unset.
 pub(super) fn age(at_ms: i64) -> Option<i64> {
     let now = i64::try_from(wall_ms()).unwrap_or(i64::MAX);
     (at_ms > 0).then(|| now.saturating_sub(at_ms).max(0) / 1000)

@@ -1,11 +1,12 @@
-//! The statistics of backlog quotas and dispatch rates. `backlogQuotaExceeded`, `backlogQuotaEvictedEntries` and
-//! `dispatchThrottled` are Vela's own, and present only while they apply.
+//! The stats fields for backlog quotas and dispatch rates. `backlogQuotaExceeded`,
+//! `backlogQuotaEvictedEntries` and `dispatchThrottled` are Vela extensions, and are present only
+//! while they apply.
 
 use serde_json::{Value, json};
 use vela_config::Value as _;
 use vela_engine::admin::{QuotaStats, ThrottleStats};
 
-/// The quota fields of a topic. `none` is the value of a limit that is not set.
+/// Writes a topic's backlog quota fields. `none` is the value reported for an unset limit.
 pub(super) fn quota(stats: &QuotaStats, none: i64, put: &mut impl FnMut(&str, Value)) {
     let limit = |limit: Option<u64>| limit.map_or(Value::from(none), Value::from);
     put("backlogQuotaLimitSize", limit(stats.limit_bytes));
@@ -32,7 +33,7 @@ pub(super) fn quota(stats: &QuotaStats, none: i64, put: &mut impl FnMut(&str, Va
     }
 }
 
-/// The dispatch rate fields of a subscription.
+/// Writes a subscription's dispatch throttling fields.
 pub(super) fn throttle(stats: &ThrottleStats, put: &mut impl FnMut(&str, Value)) {
     for (level, events) in ["Subscription", "Topic", "Broker"].iter().zip(stats.events) {
         for (unit, count) in ["Msg", "Bytes"].iter().zip(events) {

@@ -1,4 +1,5 @@
-//! The `replication` member of a topic's statistics: what comes from each other cluster, and what goes there.
+//! The `replication` member of a topic's stats: inbound and outbound replication per remote
+//! cluster.
 
 use crate::answer::Json;
 use crate::clock::time;
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use vela_engine::admin::ReplicatorStats;
 use vela_engine::admin::replication::{OutboundStats, ReplicatorState};
 
-/// Replicators by the other cluster.
+/// Replicator stats by remote cluster name.
 type Replicators = BTreeMap<String, ReplicatorStats>;
 
 pub(super) fn json(all: &Replicators, persistent: bool) -> Json<'_> {
@@ -17,7 +18,8 @@ pub(super) fn json(all: &Replicators, persistent: bool) -> Json<'_> {
     )
 }
 
-/// A cluster that only sends has no outbound fields: `"connected": false` would look like a failure.
+/// Converts one remote cluster's replication stats to JSON. A cluster that only replicates to this
+/// cluster gets no outbound fields, because `"connected": false` would look like a failure.
 fn of_cluster(stats: &ReplicatorStats, persistent: bool) -> Value {
     let mut fields = vec![
         ("msgRateIn", json!(stats.rate_in)),
@@ -52,7 +54,7 @@ fn of_cluster(stats: &ReplicatorStats, persistent: bool) -> Value {
     Value::from_iter(fields)
 }
 
-/// Adds the replicators of a partition to those of its partitioned topic.
+/// Adds a partition's replicator stats to the totals of its partitioned topic.
 pub(super) fn add(sum: &mut Replicators, partition: &Replicators) {
     for (cluster, stats) in partition {
         let sum = sum.entry(cluster.clone()).or_default();

@@ -1,4 +1,4 @@
-//! The statistics of a partitioned topic: those of its partitions, added.
+//! Aggregates the stats of partitions into the stats of their partitioned topic.
 
 use super::replication;
 use vela_engine::admin::{ProducerStats, QuotaStats, SubscriptionStats, TopicStats};
@@ -60,7 +60,8 @@ pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
     sum
 }
 
-/// Every partition has the whole quota for itself.
+/// Adds a partition's quota stats to the total. The limits are not summed, because the whole quota
+/// applies to each partition separately.
 fn add_quota(sum: &mut QuotaStats, each: &QuotaStats) {
     sum.add(each);
     (sum.limit_bytes, sum.limit_seconds) = (each.limit_bytes, each.limit_seconds);

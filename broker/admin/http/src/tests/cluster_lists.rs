@@ -1,4 +1,4 @@
-//! Lists of clusters, also those that an earlier version has stored.
+//! Tests of replication cluster lists, including lists stored by an earlier version.
 
 use super::topics::http;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! The job that deletes partitioned topics without partitions.
+//! Tests of the job that deletes partitioned topics that have no partitions left.
 
 use super::Http;
 use vela_config::Settings;

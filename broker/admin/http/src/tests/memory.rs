@@ -1,4 +1,4 @@
-//! Large answers and bodies, and the memory that they hold.
+//! Tests of large responses and request bodies, and of the memory that they use.
 
 use super::*;
 use serde_json::Value;
@@ -99,7 +99,8 @@ fn an_answer_that_fails_is_never_complete() {
     });
 }
 
-/// Handlers get a body only as `Given`. These files read stored metadata, the calls of other brokers, or no tree.
+/// Handlers must access a body only as `Given`. The exempt files parse stored metadata or
+/// inter-broker calls, or build no JSON tree.
 #[test]
 fn no_route_parses_its_body_into_a_tree() {
     let parsers = "cluster/calls.rs cluster/peers.rs gateway/rest/schema.rs given.rs response.rs \

@@ -1,4 +1,4 @@
-//! What a scrape says of topics, with an engine behind it.
+//! Tests of the topic metrics in a scrape, against a real engine.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
@@ -8,7 +8,7 @@ use std::time::Duration;
 use vela_config::Settings;
 
 const NAMESPACE: &str = "/admin/v2/persistent/t/n";
-/// Where the subscriptions start.
+/// The request body that makes a subscription start at the earliest message.
 const EARLIEST: &str = "\"earliest\"";
 
 fn made(http: Http) -> Http {
@@ -99,7 +99,7 @@ fn namespaces_stand_for_topics_that_are_not_exposed() {
     assert!(!text.contains(",topic="), "{text}");
 }
 
-/// More than fits into one page, of topics and of one topic's subscriptions.
+/// Uses more topics, and more subscriptions on one topic, than fit in one page.
 #[test]
 fn pages_leave_nothing_out_and_say_nothing_twice() {
     let http = made(Http::new());

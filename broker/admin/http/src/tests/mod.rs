@@ -26,27 +26,28 @@ use vela_limiter::{Reason, Throttle};
 use vela_log::{ShardConfig, ShardLog, ShardState};
 use vela_log_io::meta::{MemoryMeta, Meta, MetaReply};
 
-/// A broker without threads: metadata in memory, an engine whose disk is done at once, and a sample that tests change.
+/// A fake broker without threads: in-memory metadata, an engine whose writes complete immediately,
+/// and a state snapshot that tests can modify.
 pub(super) struct Fake {
     settings: Arc<Settings>,
     sample: Mutex<Sample>,
     meta: Mutex<MemoryMeta>,
     pub(super) engine: Mutex<Engine>,
-    /// What the core does with requests.
+    /// How the fake core handles requests.
     pub(super) core: Mutex<Core>,
     listeners: Arc<Listeners>,
     pub(super) account: Account,
 }
 
-/// What the core does with requests.
+/// The behavior of the fake core when it receives a request.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Core {
     Answers,
-    /// Its mailbox is full.
+    /// The core's mailbox is full.
     Full,
-    /// It accepts requests and never answers.
+    /// The core accepts requests but never responds.
     Hangs,
-    /// It accepts requests; nothing becomes durable.
+    /// The core accepts requests, but no write ever becomes durable.
     DiskHangs,
 }
 
@@ -75,12 +76,12 @@ fn engine() -> Engine {
 }
 
 impl Fake {
-    /// Changes the sample that the broker reports.
+    /// Modifies the state snapshot that the fake broker reports.
     pub(super) fn change(&self, change: impl FnOnce(&mut Sample)) {
         change(&mut self.sample.lock().unwrap());
     }
 
-    /// Carries out what the engine wants, until it wants nothing more.
+    /// Executes the engine's effects until the engine is idle.
     pub(super) fn run(&self, durable: bool) {
         let mut engine = self.engine.lock().unwrap();
         loop {
@@ -219,7 +220,7 @@ impl Broker for Fake {
     }
 }
 
-/// Joins a chunked body. Panics if it is incomplete.
+/// Decodes a body with chunked transfer encoding. Panics if the body is incomplete.
 fn joined(mut chunks: &str) -> String {
     let mut body = String::new();
     loop {
@@ -255,7 +256,7 @@ impl Got {
 }
 
 impl Http {
-    /// Changes metadata from outside.
+    /// Writes a metadata key directly, bypassing the HTTP API.
     pub(super) fn put_metadata(&self, key: &str, value: &str) {
         let request = MetaRequest::Put {
             key: key.to_owned(),
@@ -266,7 +267,7 @@ impl Http {
             .metadata(request, Box::new(|done| drop(done.unwrap())));
     }
 
-    /// Another server on the same broker, as after a restart.
+    /// Starts another HTTP server on the same broker, as after a restart.
     pub(super) fn again(&self) -> Self {
         Self::serve(Arc::clone(&self.fake), host::TIMEOUT)
     }
@@ -287,7 +288,7 @@ impl Http {
         }
     }
 
-    /// Waits for a state.
+    /// Waits until `reached` returns true. Panics after 30 seconds.
     pub(super) fn until(&self, reached: impl Fn() -> bool) {
         let end = std::time::Instant::now() + Duration::from_secs(30);
         while !reached() {
@@ -300,12 +301,12 @@ impl Http {
         Self::with(host::TIMEOUT)
     }
 
-    /// With settings.
+    /// Starts a test server with the given settings.
     pub(super) fn configured(settings: Settings) -> Self {
         Self::made(host::TIMEOUT, settings)
     }
 
-    /// A connection.
+    /// Opens a TCP connection to the test server.
     pub(super) fn connect(&self) -> std::net::TcpStream {
         std::net::TcpStream::connect(("127.0.0.1", self.port)).unwrap()
     }
@@ -347,7 +348,7 @@ impl Http {
         self.at("x", method, path, headers, body)
     }
 
-    /// The same for a client that calls the broker `host`.
+    /// Makes a request with the given `Host` header.
     pub(super) fn at(
         &self,
         host: &str,
@@ -391,7 +392,7 @@ impl Http {
         self.call(method, path, "Content-Type: application/json\r\n", body)
     }
 
-    /// Status and body, as most tests want them.
+    /// Makes a request without a body, and asserts the response's status and body.
     pub(super) fn is(&self, method: &str, path: &str, status: u16, body: &str) {
         let got = self.call(method, path, "", "");
         assert_eq!((got.status, got.body.as_str()), (status, body), "{path}");
@@ -464,7 +465,7 @@ fn metrics_of_cores_memory_and_throttles() {
             ..CoreSample::default()
         };
     }
-    // Twice: counters are the broker's, and a scrape does not increment them.
+    // Scrape twice, to check that a scrape reports the broker's counters without incrementing them.
     for _ in 0..2 {
         let metrics = http.get("/metrics").body;
         for line in [

@@ -1,4 +1,4 @@
-//! Publish rates of namespaces, and resource groups.
+//! Tests of namespace publish rates and resource groups.
 
 use super::*;
 
@@ -50,7 +50,7 @@ fn publish_rates_of_a_namespace() {
     assert_eq!(http.json("POST", RATE, "null").status, 204);
     http.is("GET", RATE, 200, "");
     http.is("DELETE", RATE, 204, "");
-    // What else the namespace has is untouched.
+    // The namespace's other fields are unchanged.
     let stored = http.fake.meta.lock().unwrap().get("namespace/t/n").unwrap();
     let stored: serde_json::Value = serde_json::from_slice(&stored.unwrap().value).unwrap();
     assert_eq!(stored["x"], 1);

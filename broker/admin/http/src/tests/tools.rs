@@ -1,4 +1,4 @@
-//! What load balancers, proxies and Pulsar's tools ask over HTTP.
+//! Tests of the HTTP requests that load balancers, proxies and Pulsar's tools make.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
@@ -32,7 +32,7 @@ fn removing_the_status_file_takes_the_broker_out() {
     assert_eq!(http.get("/status.html").status, 404);
 }
 
-/// What a lookup answers a client that has asked at `host`.
+/// Returns the lookup response for a client that sent the `Host` header `host`.
 fn found(http: &Http, path: &str, host: &str) -> serde_json::Value {
     let got = http.at(host, "GET", path, "", "");
     assert_eq!(got.status, 200, "{}", got.body);
@@ -70,8 +70,8 @@ fn lookups_lead_back_to_where_a_client_comes_from() {
     assert!(unknown.body.contains("'nosuch'"), "{}", unknown.body);
 }
 
-/// Earlier versions have made a subscription `my+sub` of what pulsar-admin sends for `my sub`, and `a%3Ab` of what it
-/// sends for `a:b`.
+/// Earlier versions created a subscription `my+sub` when pulsar-admin asked for `my sub`, and
+/// `a%3Ab` when it asked for `a:b`. Those subscriptions must stay reachable.
 #[test]
 fn subscriptions_with_encoded_names_are_reached_by_these_names() {
     let http = Http::new();

@@ -1,4 +1,4 @@
-//! Local and global policies of a topic.
+//! Tests of local and global topic policies.
 
 use super::topics::http;
 use bytes::Bytes;

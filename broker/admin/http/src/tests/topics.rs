@@ -1,4 +1,4 @@
-//! Topics and subscriptions over HTTP, with an engine behind it.
+//! Tests of the topic and subscription routes, against a real engine.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
@@ -13,7 +13,8 @@ pub(super) fn http() -> Http {
 }
 
 pub(super) fn with_tenant(http: Http) -> Http {
-    // The namespace t/n is there; its tenant and the engine's view of it come by these.
+    // The namespace t/n is already stored. These calls create its tenant, and make the namespace
+    // known to the engine.
     http.is_status("PUT", "/admin/v2/clusters/standalone", "{}", 200);
     http.is_status(
         "PUT",
@@ -205,7 +206,8 @@ fn schemas_get_versions() {
     http.is_status("GET", &at("schema"), "", 404);
 }
 
-/// `BYTES` may begin a topic's schemas and never follow one, as Pulsar has it; `NONE` may.
+/// As in Pulsar, a `BYTES` schema may be a topic's first schema but never follow another. A `NONE`
+/// schema may follow.
 #[test]
 fn plain_bytes_are_uploaded_once() {
     let http = http();
@@ -231,7 +233,7 @@ fn plain_bytes_are_uploaded_once() {
         1
     );
     http.is_status("POST", &at("schema"), &of("NONE", ""), 200);
-    // Deleted is gone: it may begin again.
+    // After the schema is deleted, `BYTES` is allowed again as the first schema.
     http.is_status("DELETE", &at("schema"), "", 200);
     http.is_status("POST", &at("schema"), &of("BYTES", ""), 200);
 }
@@ -285,7 +287,7 @@ fn what_is_not_served_says_so() {
     assert_eq!(http.get("/admin/v2/nosuch").status, 404);
 }
 
-/// What clients may not make, HTTP does not make either.
+/// The HTTP API enforces the same limits on names and properties as the binary protocol.
 #[test]
 fn names_and_properties_are_bounded() {
     let http = http();
@@ -304,7 +306,7 @@ fn names_and_properties_are_bounded() {
     let value = "v".repeat(600_000);
     http.is_status("PUT", &properties, &format!(r#"{{"a":"{value}"}}"#), 204);
     http.is_status("PUT", &properties, &format!(r#"{{"b":"{value}"}}"#), 413);
-    // The same again is no more than there was.
+    // Setting the same property again does not increase the total size.
     http.is_status("PUT", &properties, &format!(r#"{{"a":"{value}"}}"#), 204);
     http.is_status("DELETE", &format!("{properties}?key=a"), "", 204);
     http.is_status("PUT", &properties, &format!(r#"{{"b":"{value}"}}"#), 204);
@@ -354,7 +356,7 @@ fn a_topic_has_policies_of_its_own() {
         assert_eq!(http.is_status("GET", &at(policy), "", unset), "");
         http.is_status("DELETE", &at(policy), "", 204);
     }
-    // The one whose value is in the query.
+    // The message TTL is the only policy whose value is passed in the query string.
     assert_eq!(http.is_status("GET", &at("messageTTL"), "", 200), "");
     http.is_status("POST", &at("messageTTL?messageTTL=60"), "", 204);
     assert_eq!(http.value(&at("messageTTL")), 60);
@@ -427,7 +429,8 @@ fn what_counts_is_the_topics_word_then_the_namespaces_then_the_brokers() {
     assert_eq!(http.value(&format!("{TOPIC}/maxConsumers")), 3);
 }
 
-/// Partitions have the policies of their topic; they go with it, whether it is one topic or many.
+/// Partitions share their topic's policies. Policies and schemas are deleted with the topic,
+/// whether or not it is partitioned.
 #[test]
 fn policies_and_schemas_go_with_their_topic() {
     let http = http();
@@ -456,7 +459,7 @@ fn policies_and_schemas_go_with_their_topic() {
         );
         http.is_status("DELETE", delete, "", 204);
     }
-    // A schema may be there before its topic.
+    // A schema can exist before its topic. Deleting the namespace must delete that schema too.
     http.is_status("POST", schemas, schema, 200);
     http.is_status("DELETE", "/admin/v2/namespaces/t/n", "", 204);
     http.is_status("PUT", "/admin/v2/namespaces/t/n", "", 204);
@@ -487,8 +490,8 @@ fn a_namespace_has_no_more_topics_than_it_may() {
     http.is_status("PUT", &at("x"), "", 204);
 }
 
-/// The broker stopped after it had created the first of three partitions. The next start creates the missing ones,
-/// and so does a repeated request.
+/// Simulates a broker that stopped after creating the first of three partitions. The next startup
+/// creates the missing partitions, and so does a repeated request.
 #[test]
 fn partitions_that_were_left_unmade_are_made() {
     let http = http();

@@ -1,4 +1,5 @@
-//! What the admin API refuses, what it answers for values that are not set, and what a first use creates.
+//! Tests of the admin API's input validation, its responses for unset values, and auto-creation on
+//! first use.
 
 use super::Http;
 use super::topics::{http, with_tenant};

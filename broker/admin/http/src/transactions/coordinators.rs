@@ -1,4 +1,5 @@
-//! The routes about coordinators and their transactions. A coordinator whose topic is missing has opened none yet.
+//! The routes for transaction coordinators and their transactions. A coordinator whose topic does
+//! not exist has not opened any transaction yet.
 
 use super::{PathParams, number, path_number, topics, transaction_of};
 use crate::answer::{self, Json};
@@ -25,11 +26,12 @@ use vela_engine::admin::transactions::{
 use vela_engine::admin::{Answer, InternalStats, TopicRequest};
 use vela_engine::name::TopicName;
 
-/// Transactions and their topics, counted together, in one list of slow transactions. The oldest are listed.
+/// Maximum number of items in a list of slow transactions, counting each transaction and each of
+/// its topics. The oldest transactions are listed.
 const SLOW_ITEMS: usize = 10_000;
-/// A name is one more item for each so many bytes.
+/// A name counts as one extra item for every this many bytes.
 const ITEM_BYTES: usize = 256;
-/// Transactions of a role that are being aborted at once. The others wait.
+/// Maximum number of a role's transactions that are aborted concurrently.
 const ABORTS: usize = 128;
 
 pub(super) fn routes() -> Routes {
@@ -71,13 +73,14 @@ fn all_topics() -> Vec<TopicName> {
         .collect()
 }
 
-/// The coordinator that the query names, if it does.
+/// Returns the `coordinatorId` query parameter, if it is present.
 fn named(params: &Params) -> Result<Option<u64>, ApiError> {
     let id = params.get("coordinatorId");
     id.map(|id| number("coordinatorId", id)).transpose()
 }
 
-/// One coordinator or all of them, each with its id.
+/// Returns the stats of coordinator `id`, or of all coordinators if `id` is `None`, each with its
+/// id.
 pub(super) async fn describe(
     api: &ApiState,
     id: Option<u64>,
@@ -98,13 +101,14 @@ pub(super) async fn describe(
     all.collect()
 }
 
-/// The transactions of one coordinator that are not done.
+/// Returns one coordinator's unfinished transactions.
 async fn active(api: &ApiState, id: u64) -> Result<Vec<ActiveTransaction>, ApiError> {
     let found = describe(api, Some(id)).await?.pop();
     Ok(found.map(|(_, stats)| stats.active).unwrap_or_default())
 }
 
-/// The transaction unless it is done, and whether it is committed if it is known to have ended.
+/// Looks up a transaction at its coordinator. Returns the transaction if it is unfinished, and
+/// whether it was committed if its outcome is known.
 pub(super) async fn find(
     api: &ApiState,
     (txn, coordinator): &(TxnId, TopicName),
@@ -135,7 +139,7 @@ async fn list(api: ApiState, headers: HeaderMap) -> ApiResult {
 }
 
 fn stats_json(stats: &CoordinatorStats) -> Value {
-    // Every transaction up to this number is done.
+    // The low watermark: every transaction up to this number is finished.
     let done = stats
         .active
         .first()
@@ -175,10 +179,11 @@ async fn internal_stats(api: ApiState, Path(path): Path<PathParams>) -> ApiResul
     .await
 }
 
-/// What topics know of their open transactions, by topic and transaction.
+/// The topic-side state of open transactions, by topic and transaction id.
 type Parts = BTreeMap<String, BTreeMap<TxnId, JoinedTransaction>>;
 
-/// The parts of these transactions. Each of their topics is asked once.
+/// Fetches the state of these transactions from the topics that they involve. Each topic is queried
+/// once.
 async fn parts_of(api: &ApiState, all: &[ActiveTransaction]) -> Result<Parts, ApiError> {
     let wanted: BTreeSet<TxnId> = all.iter().map(|it| it.txn).collect();
     let names: BTreeSet<&String> = all.iter().flat_map(|it| &it.topics).collect();
@@ -194,7 +199,8 @@ async fn parts_of(api: &ApiState, all: &[ActiveTransaction]) -> Result<Parts, Ap
                 let open = topic.open.into_iter().filter(|it| wanted.contains(&it.txn));
                 parts.insert(name.to_string(), open.map(|it| (it.txn, it)).collect());
             }
-            // A topic that is deleted or damaged is listed without positions. A damaged one is why an end is stuck.
+            // List a deleted or damaged topic without positions. A damaged topic may be the reason
+            // why a commit or abort is stuck.
             Answer::NoTopic | Answer::Failed(_) => {}
             other => return Err(target::error(name, "", other)),
         }
@@ -230,7 +236,7 @@ fn metadata_json(transaction: &ActiveTransaction, parts: &Parts) -> Value {
             Some(false) => "ABORTING",
         },
         "openTimestamp": transaction.opened_ms,
-        // A duration, as in Pulsar.
+        // Despite its name, `timeoutAt` is a duration, as in Pulsar.
         "timeoutAt": transaction.deadline_ms.saturating_sub(transaction.opened_ms),
         "producedPartitions": produced,
         "ackedPartitions": acked,
@@ -310,7 +316,8 @@ fn role_of(actor: &Actor) -> Option<&str> {
     Some(principal.original.as_deref().unwrap_or(&principal.role))
 }
 
-/// Aborts the open transactions of a role. A coordinator that fails does not keep the others from it.
+/// Aborts all open transactions of a role. A failure at one coordinator does not stop the aborts at
+/// the others.
 async fn abort_role(api: ApiState, actor: Actor, params: Params) -> ApiResult {
     let missing = || response::invalid("role must be given; it is empty without authentication");
     let role = params.get("role").ok_or_else(missing)?;
@@ -336,7 +343,7 @@ async fn abort_at(api: &ApiState, id: u64, role: &str, aborted: &mut u64) -> Res
     while let Some(answer) = answers.next().await {
         match answer? {
             Answer::Done => *aborted += 1,
-            // Its client has committed it meanwhile.
+            // The client committed the transaction in the meantime.
             Answer::Transaction(TransactionAnswer::WrongState(_)) => {}
             other => return Err(target::error(&coordinator, "", other)),
         }
@@ -344,7 +351,7 @@ async fn abort_at(api: &ApiState, id: u64, role: &str, aborted: &mut u64) -> Res
     Ok(())
 }
 
-/// A transaction that is aborted already gets the same answer again.
+/// Aborts a transaction. Aborting an already aborted transaction succeeds again.
 async fn abort(api: ApiState, actor: Actor, Path(path): Path<PathParams>) -> ApiResult {
     let (txn, coordinator) = transaction_of(&path)?.ok_or_else(|| unknown(&path))?;
     match cancel(&api, txn, &coordinator).await? {

@@ -1,4 +1,4 @@
-//! `/admin/v3/transactions`.
+//! `/admin/v3/transactions`: the admin API for transactions.
 
 mod coordinators;
 mod topics;
@@ -12,14 +12,14 @@ use std::str::FromStr;
 use vela_engine::admin::transactions::{TxnId, coordinator_topic};
 use vela_engine::name::TopicName;
 
-/// The parameters of a path.
+/// The parameters of a request path, by name.
 type PathParams = HashMap<String, String>;
 
 pub(super) fn routes() -> Routes {
     coordinators::routes().merge(topics::routes())
 }
 
-/// A parameter that is a number; otherwise 400.
+/// Parses a numeric parameter. Fails with 400 if it is invalid.
 fn number<T: FromStr>(name: &str, text: &str) -> Result<T, ApiError> {
     let refuse = |_| {
         response::invalid(&format!(
@@ -33,7 +33,8 @@ fn path_number<T: FromStr>(path: &PathParams, name: &str) -> Result<T, ApiError>
     number(name, path.get(name).map_or("", String::as_str))
 }
 
-/// The transaction of a path, and the topic of its coordinator. `None` if no coordinator gives such an id.
+/// Returns the transaction id in a path, with its coordinator's topic. Returns `None` if no
+/// coordinator could have issued that id.
 fn transaction_of(path: &PathParams) -> Result<Option<(TxnId, TopicName)>, ApiError> {
     let (most, least) = (
         path_number(path, "mostSigBits")?,

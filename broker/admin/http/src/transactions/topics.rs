@@ -1,4 +1,5 @@
-//! The routes about a topic's part in transactions: what Pulsar calls its buffer, and the pending acknowledgments.
+//! The routes for a topic's transaction state: Pulsar's transaction buffer and pending
+//! acknowledgments.
 
 use super::{coordinators, number, path_number, transaction_of};
 use crate::answer::{self, Json, Members};
@@ -21,7 +22,7 @@ use vela_log::Position;
 const PARTITIONED: &str =
     "A partitioned topic has its transactions in its partitions: ask about one of them";
 
-/// Pulsar's name for a buffer whose state is stored in one piece.
+/// Pulsar's snapshot type for a transaction buffer whose state is not segmented.
 const SNAPSHOT_TYPE: &str = "Single";
 
 pub(super) fn routes() -> Routes {
@@ -66,7 +67,7 @@ pub(super) fn routes() -> Routes {
     })
 }
 
-/// Adds the fields that the statistics of a topic have about transactions.
+/// Adds the transaction counters to a topic's stats.
 pub(crate) fn put_counts(tally: &TransactionTally, put: &mut impl FnMut(&str, Value)) {
     put("ongoingTxnCount", tally.open.into());
     put("abortedTxnCount", tally.aborted.into());
@@ -82,7 +83,8 @@ async fn ask(
     Ok(api.cores.ask(&target.name, request).await?)
 }
 
-/// What an entry is to transactions, also on a subscription.
+/// Returns an entry's transaction state, including its acknowledgment state on `subscription` if
+/// one is given.
 pub(crate) async fn entry_state(
     api: &ApiState,
     target: &TopicTarget,
@@ -102,7 +104,7 @@ pub(crate) async fn entry_state(
     }
 }
 
-/// 404 if the path names a subscription that the topic does not have.
+/// Fails with 404 if the path names a subscription that the topic does not have.
 async fn check_subscription(api: &ApiState, target: &TopicTarget) -> Result<(), ApiError> {
     if let Some(name) = target.path.get("subscription") {
         entry_state(api, target, Position::EARLIEST, Some(name), None).await?;
@@ -124,7 +126,8 @@ async fn describe(api: &ApiState, target: &TopicTarget) -> Result<TopicTransacti
     }
 }
 
-/// A topic knows which transactions are open on it, and so has no low-water marks.
+/// Responds with `stats`, adding an empty `lowWaterMarks` if requested. A Vela topic tracks its
+/// open transactions directly, and so has no low watermarks.
 fn with_marks(mut stats: Value, params: &Params) -> ApiResult {
     if let Some(fields) = stats
         .as_object_mut()
@@ -158,7 +161,8 @@ pub(super) fn in_buffer_json(first: Option<Position>, is_aborted: bool) -> Value
         .collect()
 }
 
-/// A topic forgets a transaction when it ends, so the coordinator says whether it was aborted.
+/// Returns a transaction's state in a topic's buffer. A topic forgets a transaction when it ends,
+/// so the coordinator is asked whether it was aborted.
 async fn in_buffer(api: ApiState, target: TopicTarget) -> ApiResult {
     let (id, topic) = (
         transaction_of(&target.path)?,
@@ -207,7 +211,7 @@ async fn position(api: ApiState, target: TopicTarget, params: Params) -> ApiResu
         path_number(&target.path, "ledgerId")?,
         path_number(&target.path, "entryId")?,
     );
-    // A message id has the index -1 outside a batch.
+    // A batch index of -1 means that the message is not in a batch.
     let index = params.get("batchIndex").filter(|index| *index != "-1");
     let index = index.map(|index| number("batchIndex", index)).transpose()?;
     let state =
@@ -223,7 +227,8 @@ async fn position(api: ApiState, target: TopicTarget, params: Params) -> ApiResu
     Ok(response::value(&json!({ "state": state })))
 }
 
-/// Transactions have no logs of their own: they are stored with the topic. So the log is that of the topic.
+/// Describes a transaction log in Pulsar's format. Vela stores transaction state with the topic
+/// rather than in separate logs, so the topic's own log is reported.
 pub(super) fn log_json<'a>(name: &TopicName, stats: &'a InternalStats) -> Members<'a> {
     let name = format!(
         "{}/persistent/{}",

@@ -1,4 +1,5 @@
-//! A topic's global policies as Pulsar's `TopicPolicies`, in which they travel between clusters.
+//! Converts a topic's global policies to and from Pulsar's `TopicPolicies`, the format in which
+//! they are replicated between clusters.
 
 use serde_json::{Value, json};
 
@@ -8,7 +9,7 @@ use super::{DELAYED, Policy, PolicyPlace, SUBSCRIPTION_RATE};
 use crate::cluster_list::{CONFIRMED, OF_TOPIC};
 use crate::{Document, members, set_field, set_member};
 
-/// The members of [`DELAYED`], each of which is a field of an event.
+/// Maps each member of [`DELAYED`] to its top-level field in a policy event.
 const OF_DELAYED: [(&str, &str); 3] = [
     ("active", "delayedDeliveryEnabled"),
     ("tickTime", "delayedDeliveryTickTimeMillis"),
@@ -19,7 +20,8 @@ const OF_DELAYED: [(&str, &str); 3] = [
 ];
 const OF_SUBSCRIPTIONS: &str = "subscriptionPolicies";
 
-/// The policies that travel, with their places in the document and in an event.
+/// Returns the policies that are replicated between clusters, each with its field in the stored
+/// document and in an event.
 fn travelling() -> impl Iterator<Item = (&'static Policy, &'static PolicyPlace, PolicyPlace)> {
     let global = Policy::all(Topic).filter(|(policy, _)| policy.has_global_form);
     global.map(|(policy, place)| {
@@ -28,7 +30,8 @@ fn travelling() -> impl Iterator<Item = (&'static Policy, &'static PolicyPlace, 
     })
 }
 
-/// Pulsar's form of stored policies. Fields that its schema lacks are ignored by the encoder.
+/// Converts stored policies to Pulsar's event format. The encoder ignores fields that Pulsar's
+/// schema does not have.
 pub fn export(stored: &Document) -> Document {
     let mut all = stored.clone();
     for (policy, place, in_event) in travelling() {
@@ -47,22 +50,23 @@ pub fn export(stored: &Document) -> Document {
     let rates = rates.map(|(name, rate)| (name.as_str(), json!({ "dispatchRate": rate })));
     all.insert(OF_SUBSCRIPTIONS.to_owned(), rates.collect());
     all.insert("isGlobal".to_owned(), true.into());
-    // Pulsar's own events never lack these, and its code relies on that.
+    // Pulsar's own events always contain these fields, and its code relies on that.
     if let Some(Value::Object(offload)) = all.get_mut("offloadPolicies") {
         let extra = offload.entry("managedLedgerExtraConfigurations");
         extra.or_insert(json!({}));
     }
     all.entry(TOPIC_QUOTAS).or_insert(json!({}));
     all.entry("subscriptionTypesEnabled").or_insert(json!([]));
-    // The list of an earlier version must not come into force elsewhere either.
+    // Omit an unconfirmed cluster list stored by an earlier version, so that it does not take
+    // effect on other clusters either.
     if !stored.contains_key(CONFIRMED) {
         all.remove(OF_TOPIC);
     }
     all
 }
 
-/// The stored form of Pulsar's policies for a topic. One that its route would refuse is left out,
-/// and `refused` gets its name.
+/// Converts a topic's policies from Pulsar's event format to the stored format. A policy that the
+/// admin API would reject is omitted, and `refused` is called with its name.
 pub fn import(topic: &str, given: &Document, refused: impl Fn(&str)) -> Document {
     let accepted = |policy: &Policy, value: Option<&Value>| {
         let value = value.filter(|it| **it != json!([]))?;

@@ -1,5 +1,5 @@
-//! The policies of namespaces and topics. Each is one row of a table, through which the admin API
-//! and the engine read and write it (`docs/internals/policies.md`).
+//! Namespace and topic policies. Each policy is one row of a table, which the admin API and the
+//! engine use to read and write it (see `docs/internals/policies.md`).
 
 pub mod events;
 pub mod namespace;
@@ -26,32 +26,34 @@ pub use self::values::{
 };
 use crate::Document;
 
-/// Why a value is refused. Pulsar's API answers each kind in a form of its own.
+/// The reason why a policy value is rejected. Pulsar's API uses a different response format for
+/// each kind.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum PolicyError {
     /// The value has the wrong type.
     Malformed(String),
-    /// Its members make no valid policy.
+    /// The value's members do not form a valid policy.
     Invalid(String),
-    /// It is out of range, or contradicts a setting or another policy.
+    /// The value is out of range, or conflicts with a setting or another policy.
     Precondition(String),
-    /// It names a type of subscription that does not exist.
+    /// The value names a subscription type that does not exist.
     UnknownType,
 }
 
-/// All that decides the policies of one topic.
+/// The three sources that determine a topic's effective policies: the topic, its namespace and the
+/// broker.
 #[derive(Copy, Clone)]
 pub struct PolicySources<'a> {
-    /// The topic's policies, as [`topic::PolicyScope::applied`] returns them.
+    /// The topic's policies, as returned by [`topic::PolicyScope::applied`].
     pub topic: &'a Document,
-    /// The document of its namespace.
+    /// The policies of the topic's namespace.
     pub namespace: &'a Document,
     /// The broker's settings.
     pub settings: &'a Settings,
 }
 
 impl<'a> PolicySources<'a> {
-    /// What one level sets; `None` if it leaves the policy to the next.
+    /// Returns a policy's value at one level, or `None` if that level inherits it.
     pub fn at(&self, level: PolicyLevel, policy: &Policy) -> Option<Cow<'a, Value>> {
         let document = match level {
             PolicyLevel::Topic => self.topic,
@@ -61,14 +63,15 @@ impl<'a> PolicySources<'a> {
         policy.effective(level, document, &self.settings.cluster_name)
     }
 
-    /// The value of the first level that has one, down to `last`.
+    /// Returns a policy's value from the most specific level that sets it, searching no further
+    /// than `last`.
     pub fn inherited(&self, policy: &Policy, last: PolicyLevel) -> Option<Cow<'a, Value>> {
         let mut levels = PolicyLevel::ALL.into_iter().filter(|it| *it <= last);
         let forced = policy.forced(self.settings).map(Cow::Owned);
         forced.or_else(|| levels.find_map(|level| self.at(level, policy)))
     }
 
-    /// The values that the engine enforces.
+    /// Returns the effective policies, which the engine enforces.
     pub fn applied(&self) -> AppliedPolicies {
         let read = |level, document| PolicySet::read(level, document, &self.settings.cluster_name);
         AppliedPolicies::of(self.settings).with(

@@ -1,4 +1,4 @@
-//! The document of a namespace.
+//! Reading and writing a namespace's policy document.
 
 use std::borrow::Cow;
 
@@ -12,10 +12,11 @@ use super::{AppliedPolicies, Policy, PolicyError, PolicyPlace, PolicySet, rules,
 use super::{OFFLOAD, OFFLOAD_BYTES, OFFLOAD_LAG, OFFLOAD_SECONDS, OLD_STRATEGY};
 use crate::Document;
 
-/// A field that clients do not see: the policies that wait for the end of the grace period.
+/// A field hidden from clients that lists the policies that are not enforced until the grace period
+/// ends.
 pub const SUSPENDED: &str = "suspended_policies";
 
-/// The fields of Pulsar's document that have no row.
+/// The fields of Pulsar's namespace policies that have no row in the policy table.
 const OTHER_FIELDS: [&str; 9] = [
     "allowed_clusters",
     "auth_policies",
@@ -28,26 +29,28 @@ const OTHER_FIELDS: [&str; 9] = [
     "scalableTopicAutoScalePolicy",
 ];
 
-/// A namespace has each of these twice: as a policy, and as a member of [`OFFLOAD`].
+/// The offload thresholds. A namespace stores each twice: as a separate policy, and as a member of
+/// [`OFFLOAD`].
 static THRESHOLDS: [(&Policy, &str); 3] = [
     (&OFFLOAD_BYTES, BYTES_MEMBER),
     (&OFFLOAD_SECONDS, SECONDS_MEMBER),
     (&OFFLOAD_LAG, LAG_MEMBER),
 ];
 
-/// The fields that clients see, and may give to a new namespace.
+/// Returns the policy fields that clients can see, and can set when creating a namespace.
 pub fn fields() -> Vec<&'static str> {
     let visible = Policy::all(Namespace).filter(|(policy, _)| !policy.is_hidden);
     let fields = visible.map(|(_, place)| place.field);
     fields.chain(OTHER_FIELDS).collect()
 }
 
-/// Brings the policies in the document of a new namespace into their normal form. Other
-/// fields, and the values for other clusters, stay as they are.
+/// Normalizes the policies in a new namespace's document. Other fields, and values for other
+/// clusters, are left unchanged.
 ///
 /// # Errors
-/// A value has the wrong type. The rules of routes do not apply: admin clients send whole
-/// documents with zero values, and a migration sends what is in force.
+/// Fails if a value has the wrong type. The validation rules of the individual policy routes do not
+/// apply, because admin clients send whole documents with zero values, and a migration sends the
+/// values currently in effect.
 pub fn parse(document: &mut Document, cluster: &str) -> Result<(), PolicyError> {
     document.retain(|_, value| !value.is_null());
     for (policy, place) in Policy::all(Namespace) {
@@ -74,13 +77,14 @@ pub fn parse(document: &mut Document, cluster: &str) -> Result<(), PolicyError> 
     Ok(())
 }
 
-/// The values in force on those topics of a namespace that have no policies of their own.
+/// Returns the effective policies for a namespace's topics that have no policies of their own.
 pub fn applied(document: &Document, settings: &Settings) -> AppliedPolicies {
     let own = PolicySet::read(Namespace, document, &settings.cluster_name);
     AppliedPolicies::of(settings).with(Some(&own), None)
 }
 
-/// A stored document as clients see it, with each policy as it is enforced.
+/// Converts a stored document to the form that clients see, with each policy shown as it is
+/// enforced.
 pub fn shown(mut document: Document, cluster: &str) -> Document {
     let fields = fields();
     document.retain(|field, value| fields.contains(&field.as_str()) && !value.is_null());
@@ -94,7 +98,8 @@ pub fn shown(mut document: Document, cluster: &str) -> Document {
     document
 }
 
-/// The document that gives a namespace on the cluster `to` the policies that it has on `from`.
+/// Returns the document that gives a namespace the same policies on cluster `to` as it has on
+/// cluster `from`.
 pub fn moved(document: Document, from: &str, to: &str) -> Document {
     let mut document = shown(document, from);
     for (_, place) in Policy::all(Namespace).filter(|it| it.1.part == FieldPart::Cluster) {
@@ -105,7 +110,8 @@ pub fn moved(document: Document, from: &str, to: &str) -> Document {
     document
 }
 
-/// The policies of a stored document that delete nothing until they are set again.
+/// Returns the stored policies that could delete data, but are not enforced until they are set
+/// again.
 pub fn dormant<'a>(
     document: &'a Document,
     cluster: &'a str,
@@ -116,7 +122,7 @@ pub fn dormant<'a>(
     })
 }
 
-/// The name of a policy in [`SUSPENDED`].
+/// Returns the name under which a policy is listed in [`SUSPENDED`].
 pub fn suspended_name(policy: &Policy) -> &'static str {
     match policy.place(Namespace) {
         Some(place) if place.part != FieldPart::Named => place.field,
@@ -133,10 +139,10 @@ fn replace(
     policy.place(Namespace)?.set(document, cluster, value)
 }
 
-/// Sets a policy to what [`Policy::parse`] has returned, and ends its suspension.
+/// Sets a policy to a value returned by [`Policy::parse`], and ends any suspension of that policy.
 ///
 /// # Errors
-/// A quota would exceed the retention.
+/// Fails if a backlog quota would exceed the retention.
 pub fn set(
     document: &mut Document,
     policy: &Policy,
@@ -150,7 +156,7 @@ pub fn set(
     if let Some(Value::Array(names)) = document.get_mut(SUSPENDED) {
         names.retain(|name| name != suspended_name(policy));
     }
-    // As in Pulsar, the form of a threshold that was set last counts.
+    // As in Pulsar, whichever of an offload threshold's two forms was set last takes effect.
     for (threshold, member) in THRESHOLDS {
         if policy.is(threshold)
             && let Some(mut all) = replace(document, &OFFLOAD, cluster, None).map(Cow::Owned)
@@ -167,7 +173,8 @@ pub fn set(
     Ok(())
 }
 
-/// A negative size or age in a field of its own stands for a threshold that is not set.
+/// Merges the separate offload threshold policies into the offload policy `all`. A negative size or
+/// age in a separate field means that the threshold is not set.
 pub(super) fn with_thresholds<'a>(
     mut all: Option<Cow<'a, Value>>,
     document: &Document,

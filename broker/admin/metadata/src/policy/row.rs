@@ -1,4 +1,4 @@
-//! What a row of the table says, and how a value is read and written by it.
+//! The definition of a policy (one row of the policy table), and how its value is read and written.
 
 use std::borrow::Cow;
 
@@ -10,22 +10,22 @@ use super::rules::{PolicyRule, RuleSubject};
 use super::shape::{Shape, ValueOrigin};
 use crate::{Document, set_field, set_member};
 
-/// Where a policy is set. An earlier level overrides the later ones.
+/// The level at which a policy is set. Each level overrides the levels listed after it.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub enum PolicyLevel {
-    /// On a topic.
+    /// The policy is set on a topic.
     Topic,
-    /// On its namespace.
+    /// The policy is set on the topic's namespace.
     Namespace,
-    /// In the settings.
+    /// The policy comes from the broker's settings.
     Broker,
 }
 
 impl PolicyLevel {
-    /// All of them, in their order.
+    /// All levels, from most to least specific.
     pub const ALL: [Self; 3] = [Self::Topic, Self::Namespace, Self::Broker];
 
-    /// The name in answers.
+    /// Returns the level's name as used in API responses.
     pub fn name(self) -> &'static str {
         match self {
             Self::Topic => "topic",
@@ -35,46 +35,47 @@ impl PolicyLevel {
     }
 }
 
-/// What GET answers for a policy that is not set.
+/// The response to a GET of a policy that is not set.
 #[derive(Copy, Clone, Eq, PartialEq)]
 pub enum UnsetAnswer {
-    /// 200 without a body.
+    /// Respond with 200 and no body.
     Empty,
-    /// 204.
+    /// Respond with 204.
     Nothing,
-    /// This JSON.
+    /// Respond with this JSON text.
     Json(&'static str),
-    /// The broker's setting.
+    /// Respond with the value of the broker's setting.
     Setting,
 }
 
-/// Which part of its field a policy is.
+/// Which part of a document field holds a policy's value.
 #[derive(Copy, Clone, Eq, PartialEq)]
 pub(super) enum FieldPart {
     All,
-    /// The member that has the name of this cluster.
+    /// The field is an object, and the value is the member named after the local cluster.
     Cluster,
-    /// The member that has the name of the policy.
+    /// The field is an object, and the value is the member named after the policy.
     Named,
 }
 
-/// The route and the field of a policy on one level.
+/// A policy's REST route and document field at one level (namespace or topic).
 #[derive(Copy, Clone)]
 pub struct PolicyPlace {
-    /// The name that users know. It is the end of the route's path.
+    /// The policy's user-facing name, which is also the last part of the route's path.
     pub name: &'static str,
-    /// The field of the document.
+    /// The field of the policy document that stores the value.
     pub field: &'static str,
     pub(super) part: FieldPart,
-    /// The API generates the route from this row.
+    /// Whether the admin API generates the route from this definition.
     pub is_routed: bool,
-    /// PUT sets the policy, not POST.
+    /// Whether the policy is set with PUT rather than POST.
     pub is_put: bool,
-    /// DELETE removes the policy.
+    /// Whether the policy can be removed with DELETE.
     pub is_removable: bool,
-    /// The answer while it is not set.
+    /// The response to a GET while the policy is not set.
     pub unset: UnsetAnswer,
-    /// The last level that GET with `applied=true` looks at. Pulsar's stops early for some.
+    /// The last level that a GET with `applied=true` falls back to. For some policies, Pulsar stops
+    /// before the broker level.
     pub shows_to: PolicyLevel,
 }
 
@@ -95,7 +96,7 @@ pub(super) const fn named(name: &'static str) -> PolicyPlace {
     at(name, name)
 }
 
-/// Declares methods that each set one field.
+/// Declares builder methods that each set one field.
 macro_rules! setters {
     ($($name:ident($($argument:ident: $type:ty)?) => $field:ident = $value:expr;)*) => {
         $(pub(super) const fn $name(mut self $(, $argument: $type)?) -> Self {
@@ -124,13 +125,14 @@ impl PolicyPlace {
         }
     }
 
-    /// The value as it stands in a document.
+    /// Returns the policy's raw value in a document.
     pub(super) fn get<'a>(&self, document: &'a Document, cluster: &str) -> Option<&'a Value> {
         let field = document.get(self.field)?;
         self.member(cluster).map_or(Some(field), |it| field.get(it))
     }
 
-    /// Sets or removes the value, and leaves the rest of the document as it is. Returns the old one.
+    /// Sets or removes the policy's value, leaving the rest of the document unchanged. Returns the
+    /// old value.
     pub(super) fn set(
         &self,
         document: &mut Document,
@@ -144,29 +146,29 @@ impl PolicyPlace {
     }
 }
 
-/// Completes a namespace's value from the older policies that Pulsar has for the same thing.
+/// Fills in a namespace's policy value from Pulsar's legacy policies for the same setting.
 type OlderFields = for<'a> fn(Option<Cow<'a, Value>>, &Document) -> Option<Cow<'a, Value>>;
 
-/// A row of the table.
+/// The definition of one namespace or topic policy: a row of the policy table.
 pub struct Policy {
     pub(super) shape: Shape,
     rule: PolicyRule,
     namespace: Option<PolicyPlace>,
     topic: Option<PolicyPlace>,
-    /// The name in Pulsar's events, if it is not the topic's field.
+    /// The field name in Pulsar's policy events, if it differs from the topic document's field.
     pub(super) event: Option<&'static str>,
-    /// A topic may have it as a global policy too.
+    /// Whether a topic can also have this policy as a global policy.
     pub has_global_form: bool,
-    /// The document of a namespace neither shows nor sets it.
+    /// Whether the policy is excluded from the namespace document that clients read and submit.
     pub(super) is_hidden: bool,
-    /// Why it never has an effect.
+    /// The reason why the policy never has an effect in Vela, if that is the case.
     pub inert: Option<&'static str>,
     older: OlderFields,
-    /// The broker's value, in the normal form.
+    /// Returns the broker-level value from the settings, in normalized form.
     setting: fn(&Settings) -> Value,
-    /// A setting that is on overrides namespaces and topics.
+    /// Whether an enabled broker setting overrides the namespace and topic values.
     pub(super) setting_wins: bool,
-    /// Whether a value in the normal form sets anything.
+    /// Returns whether a normalized value actually sets anything.
     pub(super) acts: fn(&Value) -> bool,
 }
 
@@ -202,13 +204,13 @@ impl Policy {
         acts(test: fn(&Value) -> bool) => acts = test;
     }
 
-    /// The policies that can be set on a level.
+    /// Returns the policies that can be set at `level`.
     pub fn all(level: PolicyLevel) -> impl Iterator<Item = (&'static Self, &'static PolicyPlace)> {
         let all = super::table::ALL.iter();
         all.filter_map(move |policy| Some((*policy, policy.place(level)?)))
     }
 
-    /// Whether both are the same row.
+    /// Returns whether `self` and `other` are the same policy.
     pub fn is(&self, other: &Policy) -> bool {
         std::ptr::eq(self, other)
     }
@@ -221,21 +223,22 @@ impl Policy {
         }
     }
 
-    /// Its name on a level; empty if it cannot be set there.
+    /// Returns the policy's name at `level`, or an empty string if it cannot be set at that level.
     pub fn name(&self, level: PolicyLevel) -> &'static str {
         self.place(level).map_or("", |place| place.name)
     }
 
-    /// The members of its value, if that is an object of which no others need to be read.
+    /// Returns the member names of the policy's value, if the value is an object whose other
+    /// members can be ignored.
     pub fn members(&self) -> Option<impl Iterator<Item = &'static str> + use<>> {
         Some(self.shape.members()?.iter().map(|member| member.0))
     }
 
-    /// What to store for a value that is sent for the namespace or topic `owner`. `None` removes
-    /// the policy.
+    /// Parses and validates a value submitted for the namespace or topic `owner`. Returns the value
+    /// to store, or `None` to remove the policy.
     ///
     /// # Errors
-    /// The value does not have the policy's type, or breaks its rule.
+    /// Fails if the value has the wrong type or violates the policy's validation rule.
     pub fn parse(
         &self,
         level: PolicyLevel,
@@ -273,8 +276,9 @@ impl Policy {
         (self.rule)(&RuleSubject { level, owner, name }, value)
     }
 
-    /// The value in a stored document; `None` if it is absent or means nothing. The rule is not
-    /// applied: what an earlier version has accepted and enforced stays in force.
+    /// Returns the policy's value in a stored document, or `None` if it is absent or sets nothing.
+    /// The validation rule is not applied, so a value that an earlier version accepted and enforced
+    /// stays in effect.
     pub fn stored<'a>(
         &self,
         level: PolicyLevel,
@@ -288,7 +292,7 @@ impl Policy {
         (is_shown && !value.is_null()).then_some(value)
     }
 
-    /// The value with which a document overrides the later levels.
+    /// Returns the value with which `document` overrides the less specific levels, if any.
     pub(super) fn effective<'a>(
         &self,
         level: PolicyLevel,
@@ -303,12 +307,12 @@ impl Policy {
         }
     }
 
-    /// The broker's value.
+    /// Returns the broker-level value from the settings.
     pub fn default(&self, settings: &Settings) -> Option<Value> {
         Some((self.setting)(settings)).filter(|it| !it.is_null())
     }
 
-    /// The broker's value, if it overrides namespaces and topics.
+    /// Returns the broker-level value if it overrides the namespace and topic values.
     pub fn forced(&self, settings: &Settings) -> Option<Value> {
         let value = self.default(settings);
         value.filter(|it| self.setting_wins && *it == true)

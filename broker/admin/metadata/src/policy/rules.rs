@@ -1,4 +1,5 @@
-//! What a new value of the right type must also satisfy. The texts are Pulsar's.
+//! Validation rules for new policy values, applied after type checking. The error messages are
+//! Pulsar's.
 
 use serde_json::Value;
 
@@ -8,12 +9,12 @@ use super::{Policy, PolicyLevel, QUOTAS, RETENTION};
 type Verdict = Result<(), PolicyError>;
 pub(super) type PolicyRule = fn(&RuleSubject<'_>, &Value) -> Verdict;
 
-/// What a refusal may name.
+/// The context of a policy validation, for use in error messages.
 pub(super) struct RuleSubject<'a> {
     pub(super) level: PolicyLevel,
-    /// The namespace or the topic.
+    /// The name of the namespace or topic.
     pub(super) owner: &'a str,
-    /// The policy.
+    /// The name of the policy.
     pub(super) name: &'a str,
 }
 
@@ -103,7 +104,8 @@ pub(super) fn auto_creation(_: &RuleSubject<'_>, value: &Value) -> Verdict {
     )))
 }
 
-/// No filter is chosen by a policy, so every name is unknown. An empty list is refused too.
+/// Rejects every entry filter policy. Vela does not select entry filters by policy, so every filter
+/// name is unknown. An empty list is rejected too.
 pub(super) fn entry_filters(_: &RuleSubject<'_>, value: &Value) -> Verdict {
     let names = value["entryFilterNames"].as_str().unwrap_or_default();
     let first = names.split(',').map(str::trim).find(|it| !it.is_empty());
@@ -115,8 +117,8 @@ pub(super) fn entry_filters(_: &RuleSubject<'_>, value: &Value) -> Verdict {
     }))
 }
 
-/// Refuses a quota or a retention with which a backlog could outgrow the retention. `other`
-/// returns the value of another policy.
+/// Rejects a backlog quota or retention policy that would let the backlog exceed the retention.
+/// `other` returns the value of another policy.
 pub(super) fn within_retention<'a>(
     policy: &Policy,
     level: PolicyLevel,

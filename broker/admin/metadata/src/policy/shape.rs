@@ -1,4 +1,5 @@
-//! The one parser: from JSON as Pulsar accepts it to the form that is stored, shown and enforced.
+//! The single parser for policy values. Converts any JSON that Pulsar accepts to the normalized
+//! form that is stored, shown and enforced.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -8,10 +9,10 @@ use serde_json::Value;
 use super::PolicyError;
 use crate::set_field;
 
-/// Characters of a value that an error repeats.
+/// Maximum number of characters of a value that are quoted in an error message.
 const QUOTED: usize = 1024;
 const SUB_TYPES: [&str; 4] = ["Exclusive", "Failover", "Key_Shared", "Shared"];
-/// `limit` is the older name of `limitSize`.
+/// The members of a backlog quota. `limit` is the legacy name of `limitSize`.
 const QUOTA: &[ShapeMember] = &[
     ("limit", Shape::Whole, Some(0)),
     ("limitSize", Shape::Whole, None),
@@ -19,45 +20,50 @@ const QUOTA: &[ShapeMember] = &[
     ("policy", Shape::Text, None),
 ];
 
-/// The JSON type of a policy.
+/// The JSON type of a policy value.
 #[derive(Copy, Clone)]
 pub(super) enum Shape {
     Whole,
-    /// See [`sized_integer`].
+    /// An integer of the given bit width. See [`sized_integer`].
     Bits(u32),
     Real,
     Flag,
-    /// A string. As in Pulsar, anything else is `null`.
+    /// A string. As in Pulsar, any other value becomes `null`.
     Text,
-    /// A string that passes the test. Anything else is `null`.
+    /// A string that the predicate accepts. Any other value becomes `null`.
     Word(fn(&str) -> bool),
     /// A set of strings, in the given order.
     Names,
     SubTypes,
     Record(&'static [ShapeMember]),
-    /// A record that has further members in Pulsar. Credentials among them are not kept.
+    /// An object that has more members in Pulsar than those listed. Any credentials among them are
+    /// not stored.
     Open(&'static [ShapeMember]),
-    /// A backlog quota, whose limits are guarded.
+    /// A backlog quota, whose limits are treated like `Guarded` values.
     Quota,
-    /// A value that deletes data unless it is 0 or false. Earlier versions stored spellings like
-    /// `"60"` and did not enforce them, so these have no effect until the policy is set again.
+    /// A value that causes data to be deleted unless it is 0 or false. Earlier versions stored
+    /// spellings like `"60"` without enforcing them, so such values have no effect until the policy
+    /// is set again.
     Guarded(&'static Shape),
 }
 
-/// A name, a type, and the number that stands in if a client leaves the member out.
+/// A member of an object policy: its name, its type, and the default used if a client omits the
+/// member.
 pub(super) type ShapeMember = (&'static str, Shape, Option<i64>);
 
-/// Where a value comes from.
+/// The source of a policy value, which determines how strictly it is parsed.
 #[derive(Copy, Clone, Eq, PartialEq)]
 pub(super) enum ValueOrigin {
     Client,
-    /// The document of a new namespace. No member is filled in, as no earlier version did that.
+    /// The document of a new namespace. Missing members are not filled in, because no earlier
+    /// version did that.
     NewDocument,
-    /// Nobody can be refused. So an unreadable member counts as absent, and none is filled in.
+    /// The metadata store. There is no request to reject, so an unparsable member counts as absent,
+    /// and missing members are not filled in.
     Store,
 }
 
-/// An integer as Pulsar reads it: also from a string, or from a float without its fraction.
+/// Parses an integer as Pulsar does, also accepting a string, or a float whose fraction is dropped.
 pub fn integer(value: &Value) -> Option<i64> {
     // Within ±2^63 the cast only drops the fraction.
     let truncated = || Some(value.as_f64().filter(|it| it.abs() < 9.2e18)? as i64);
@@ -67,7 +73,8 @@ pub fn integer(value: &Value) -> Option<i64> {
     }
 }
 
-/// A boolean as Pulsar reads it: also from a string, and any number but 0 is true.
+/// Parses a boolean as Pulsar does, also accepting a string, or a number where any nonzero value is
+/// true.
 pub fn boolean(value: &Value) -> Option<bool> {
     match value {
         Value::Number(number) => Some(number.as_f64() != Some(0.0)),
@@ -76,7 +83,7 @@ pub fn boolean(value: &Value) -> Option<bool> {
     }
 }
 
-/// An [`integer`] of 32 or 64 bits, for which `null` and a blank string are 0.
+/// Parses a 32-bit or 64-bit [`integer`], treating `null` and a blank string as 0.
 pub fn sized_integer(value: &Value, bits: u32) -> Option<i64> {
     if value.is_null() || value.as_str().is_some_and(|it| it.trim().is_empty()) {
         return Some(0);
@@ -94,7 +101,7 @@ fn wrong_type(what: &str, wanted: &str, value: &Value) -> PolicyError {
 }
 
 impl Shape {
-    /// The members, if Pulsar's type has no others.
+    /// Returns the members of an object type, if Pulsar's type has no other members.
     pub(super) fn members(self) -> Option<&'static [ShapeMember]> {
         match self {
             Shape::Record(members) => Some(members),
@@ -103,7 +110,7 @@ impl Shape {
         }
     }
 
-    /// The normal form of a value. An object keeps unknown members, and is copied only to change it.
+    /// Normalizes a value. An object keeps its unknown members, and is copied only if it changes.
     pub(super) fn parse<'a>(
         self,
         value: Cow<'a, Value>,
@@ -147,7 +154,8 @@ impl Shape {
         }))
     }
 
-    /// Whether a stored value has a guarded part that is without effect because of its spelling.
+    /// Returns whether a stored value contains a data-deleting (`Guarded`) part that is not
+    /// enforced because of its non-canonical spelling.
     pub(super) fn is_dormant(self, value: &Value) -> bool {
         let is_loose = |it: &Value, least| !it.is_i64() && integer(it) >= Some(least);
         match self {
@@ -218,7 +226,7 @@ fn cleaned(mut value: Cow<'_, Value>) -> Cow<'_, Value> {
     value
 }
 
-/// The size and the time of a quota.
+/// Returns the size limit and the time limit of a backlog quota.
 fn limits(quota: &Value) -> [Option<&Value>; 2] {
     let size = quota.get("limitSize").or(quota.get("limit"));
     [size, quota.get("limitTime")]

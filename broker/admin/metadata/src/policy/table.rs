@@ -1,4 +1,4 @@
-//! One row for each policy.
+//! The policy table, with one row that defines each namespace or topic policy.
 
 use serde_json::{Value, json};
 use vela_config::{OffloadPolicy, Settings, Strategy, SubTypes, Value as _};
@@ -12,8 +12,8 @@ use super::values::*;
 use super::{namespace, rules};
 use crate::{Document, cluster_list};
 
-/// Declares the rows. One with `field: Type` is enforced, and has that field in [`PolicySet`] and
-/// [`AppliedPolicies`].
+/// Declares the policies. A policy declared with `field: Type` is enforced, and gets that field in
+/// [`PolicySet`] and [`AppliedPolicies`].
 macro_rules! policies {
     ($(#[doc = $doc:literal] $name:ident $(, $field:ident: $type:ty)? = $row:expr;)*) => {
         $(
@@ -23,28 +23,28 @@ macro_rules! policies {
 
         pub(super) static ALL: &[&Policy] = &[$(&$name),*];
 
-        /// The enforced policies that one namespace or topic sets; `None` = inherited.
+        /// The enforced policies that one namespace or topic sets. `None` means inherited.
         #[derive(Copy, Clone, Default, PartialEq, Debug)]
         pub struct PolicySet {
             $($(#[doc = $doc] pub $field: Option<$type>,)?)*
         }
 
         impl PolicySet {
-            /// Reads a stored document on the cluster of this name.
+            /// Reads the policies from a stored document. `cluster` is the local cluster's name.
             pub fn read(level: PolicyLevel, document: &Document, cluster: &str) -> Self {
                 let value = |policy: &Policy| policy.effective(level, document, cluster);
                 Self { $($($field: value(&$name).and_then(|it| <$type>::from_json(&it)),)?)* }
             }
         }
 
-        /// The values in force.
+        /// The effective values of all enforced policies.
         #[derive(Copy, Clone, PartialEq, Debug)]
         pub struct AppliedPolicies {
             $($(#[doc = $doc] pub $field: $type,)?)*
         }
 
         impl AppliedPolicies {
-            /// The broker's values.
+            /// Returns the broker-level values from the settings.
             pub fn of(settings: &Settings) -> Self {
                 Self::from_json(|policy| policy.default(settings).unwrap_or_default())
             }
@@ -53,7 +53,8 @@ macro_rules! policies {
                 Self { $($($field: <$type>::from_json(&value(&$name)).unwrap_or_default(),)?)* }
             }
 
-            /// The values of a topic, if these are the broker's.
+            /// Returns a topic's effective values, by applying its namespace's and its own policies
+            /// on top of these broker-level values.
             pub fn with(&self, namespace: Option<&PolicySet>, topic: Option<&PolicySet>) -> Self {
                 let mut applied = *self;
                 for set in [namespace, topic].into_iter().flatten() {
@@ -69,7 +70,7 @@ macro_rules! policies {
     };
 }
 
-/// A number that is not negative.
+/// Defines a policy whose value is a non-negative integer.
 const fn limit() -> Policy {
     policy(Whole).rule(rules::not_negative)
 }
@@ -82,14 +83,14 @@ const fn quota(kind: &'static str) -> Policy {
         .setting(BacklogQuota::setting)
 }
 
-/// The backlog quotas, which share their routes.
+/// The two backlog quota policies, which share their REST routes.
 pub static QUOTAS: [&Policy; 2] = [&SIZE_QUOTA, &AGE_QUOTA];
 
 const NO_BOOKIES: &str = "there are no bookies; --sync says how the log is written";
 const PAUSE_FIELD: &str = "dispatcherPauseOnAckStatePersistentEnabled";
 
 policies! {
-    /// How much is kept of acknowledged messages.
+    /// The retention time and size for acknowledged messages.
     RETENTION, retention: Retention = policy(Retention::SHAPE).rule(rules::retention)
         .namespace(at("retention", "retention_policies"))
         .topic(named("retention")).event("retentionPolicies")
@@ -97,51 +98,51 @@ policies! {
             "retentionTimeInMinutes": it.default_retention_time_in_minutes,
             "retentionSizeInMB": it.default_retention_size_in_mb,
         }));
-    /// The age at which unacknowledged messages expire; 0 = never.
+    /// The age in seconds at which unacknowledged messages expire. 0 means never.
     TTL, ttl_seconds: u32 = policy(Guarded(&Whole)).rule(rules::ttl)
         .namespace(at("messageTTL", "message_ttl_in_seconds"))
         .topic(at("messageTTL", "messageTTLInSeconds"))
         .setting(|it| it.ttl_duration_default_in_seconds.into());
-    /// How long a durable subscription stays without consumers; 0 = forever.
+    /// Minutes after which a durable subscription without consumers is deleted. 0 means never.
     EXPIRATION, expiration_minutes: u32 = policy(Guarded(&Whole))
         .rule(|_, it| rules::at_least_0(it, "Invalid value for subscription expiration time"))
         .namespace(at("subscriptionExpirationTime", "subscription_expiration_time_minutes"))
         .topic(at("subscriptionExpirationTime", "subscriptionExpirationTimeInMinutes"))
         .setting(|it| it.subscription_expiration_time_minutes.into());
-    /// The quota of a backlog's size.
+    /// The backlog quota by size.
     SIZE_QUOTA, size_quota: BacklogQuota = quota("destination_storage");
-    /// The quota of a backlog's age.
+    /// The backlog quota by message age.
     AGE_QUOTA, age_quota: BacklogQuota = quota("message_age");
-    /// The deletion of inactive topics.
+    /// The policy for deleting inactive topics.
     INACTIVE, inactive: InactivePolicy = policy(InactivePolicy::SHAPE)
         .namespace(at("inactiveTopicPolicies", "inactive_topic_policies"))
         .topic(named("inactiveTopicPolicies"))
         .setting(InactivePolicy::setting);
-    /// Uncompacted bytes at which a topic is compacted; 0 = never.
+    /// The uncompacted size in bytes at which a topic is compacted. 0 means never.
     COMPACTION_THRESHOLD, compaction_threshold: u64 =
         policy(Guarded(&Whole)).rule(rules::not_negative)
         .namespace(at("compactionThreshold", "compaction_threshold").put())
         .topic(named("compactionThreshold"))
         .setting(|it| it.broker_service_compaction_threshold_in_bytes.into());
 
-    /// When ledgers are offloaded.
+    /// The thresholds for offloading ledgers to tiered storage.
     OFFLOAD, offload: OffloadPolicy = policy(OFFLOAD_SHAPE)
         .namespace(at("offloadPolicies", "offload_policies").no_delete())
         .older(namespace::with_thresholds)
         .topic(named("offloadPolicies").shows_to(Namespace))
         .setting(offload_setting);
-    /// The size in [`OFFLOAD`].
+    /// The size threshold of [`OFFLOAD`], as a separate namespace policy.
     OFFLOAD_BYTES = policy(Whole)
         .namespace(at("offloadThreshold", "offload_threshold").put().no_delete().unset(Json("-1")));
-    /// The age in [`OFFLOAD`].
+    /// The age threshold of [`OFFLOAD`], as a separate namespace policy.
     OFFLOAD_SECONDS = policy(Whole)
         .namespace(at("offloadThresholdInSeconds", "offload_threshold_in_seconds")
             .put().no_delete().unset(Json("-1")));
-    /// The lag in [`OFFLOAD`].
+    /// The deletion lag of [`OFFLOAD`], as a separate namespace policy.
     OFFLOAD_LAG = policy(Whole)
         .namespace(at("offloadDeletionLagMs", "offload_deletion_lag_ms").put());
 
-    /// The publish rate of each topic.
+    /// The publish rate limit of each topic.
     PUBLISH_RATE, publish_rate: Rate = policy(Rate::SHAPE)
         .namespace(at("publishRate", "publishMaxMessageRate").by_cluster())
         .topic(named("publishRate").unset(Nothing).shows_to(Topic))
@@ -149,28 +150,28 @@ policies! {
             "publishThrottlingRateInMsg": it.max_publish_rate_per_topic_in_messages,
             "publishThrottlingRateInByte": it.max_publish_rate_per_topic_in_bytes,
         }));
-    /// The dispatch rate of all subscriptions of a topic together.
+    /// The dispatch rate limit of all subscriptions of a topic combined.
     DISPATCH_RATE, dispatch_rate: DispatchRate = policy(DispatchRate::SHAPE)
         .namespace(at("dispatchRate", "topicDispatchRate").by_cluster())
         .topic(named("dispatchRate"))
         .setting(|it| DispatchRate::setting(it,
             it.dispatch_throttling_rate_per_topic_in_msg.get(),
             it.dispatch_throttling_rate_per_topic_in_byte.get()));
-    /// The dispatch rate of each subscription.
+    /// The dispatch rate limit of each subscription.
     SUBSCRIPTION_RATE, subscription_rate: DispatchRate = policy(DispatchRate::SHAPE)
         .namespace(named("subscriptionDispatchRate").by_cluster())
         .topic(named("subscriptionDispatchRate"))
         .setting(|it| DispatchRate::setting(it,
             it.dispatch_throttling_rate_per_subscription_in_msg.get(),
             it.dispatch_throttling_rate_per_subscription_in_byte.get()));
-    /// The dispatch rate of each replicator.
+    /// The dispatch rate limit of each replicator.
     REPLICATOR_RATE, replicator_rate: DispatchRate = policy(DispatchRate::SHAPE)
         .namespace(named("replicatorDispatchRate").by_cluster())
         .topic(named("replicatorDispatchRate"))
         .setting(|it| DispatchRate::setting(it,
             it.dispatch_throttling_rate_per_replicator_in_msg.get(),
             it.dispatch_throttling_rate_per_replicator_in_byte.get()));
-    /// How often each consumer may subscribe.
+    /// The limit on how often each consumer may subscribe.
     SUBSCRIBE_RATE, subscribe_rate: SubscribeRate = policy(SubscribeRate::SHAPE)
         .namespace(at("subscribeRate", "clusterSubscribeRate").by_cluster())
         .topic(named("subscribeRate"))
@@ -179,50 +180,50 @@ policies! {
             "ratePeriodInSecond": it.subscribe_rate_period_per_consumer_in_second,
         }));
 
-    /// Producers of a topic; 0 = no limit.
+    /// Maximum number of producers per topic. 0 means unlimited.
     MAX_PRODUCERS, max_producers: u32 = limit()
         .namespace(at("maxProducersPerTopic", "max_producers_per_topic"))
         .topic(named("maxProducers")).event("maxProducerPerTopic")
         .setting(|it| it.max_producers_per_topic.into());
-    /// Consumers of a topic; 0 = no limit.
+    /// Maximum number of consumers per topic. 0 means unlimited.
     MAX_CONSUMERS, max_consumers: u32 = limit()
         .namespace(at("maxConsumersPerTopic", "max_consumers_per_topic"))
         .topic(named("maxConsumers")).event("maxConsumerPerTopic")
         .setting(|it| it.max_consumers_per_topic.into());
-    /// Consumers of a subscription; 0 = no limit.
+    /// Maximum number of consumers per subscription. 0 means unlimited.
     MAX_CONSUMERS_PER_SUBSCRIPTION, max_consumers_per_subscription: u32 = limit()
         .namespace(at("maxConsumersPerSubscription", "max_consumers_per_subscription"))
         .topic(named("maxConsumersPerSubscription").unset(Nothing).shows_to(Topic))
         .setting(|it| it.max_consumers_per_subscription.into());
-    /// Subscriptions of a topic; 0 = no limit.
+    /// Maximum number of subscriptions per topic. 0 means unlimited.
     MAX_SUBSCRIPTIONS, max_subscriptions: u32 = limit()
         .namespace(at("maxSubscriptionsPerTopic", "max_subscriptions_per_topic"))
         .topic(named("maxSubscriptionsPerTopic").unset(Nothing).shows_to(Topic))
         .setting(|it| it.max_subscriptions_per_topic.into());
-    /// Unacknowledged messages of a Shared consumer at which delivery to it stops; 0 = no limit.
+    /// Maximum number of unacknowledged messages per Shared consumer. 0 means unlimited.
     MAX_UNACKED_PER_CONSUMER, max_unacked_per_consumer: u32 = limit()
         .namespace(at("maxUnackedMessagesPerConsumer", "max_unacked_messages_per_consumer"))
         .topic(named("maxUnackedMessagesOnConsumer"))
         .setting(|it| it.max_unacked_messages_per_consumer.into());
-    /// Unacknowledged messages of a whole Shared subscription; 0 = no limit.
+    /// Maximum number of unacknowledged messages per Shared subscription. 0 means unlimited.
     MAX_UNACKED_PER_SUBSCRIPTION, max_unacked_per_subscription: u32 = limit()
         .namespace(at("maxUnackedMessagesPerSubscription", "max_unacked_messages_per_subscription"))
         .topic(named("maxUnackedMessagesOnSubscription"))
         .setting(|it| it.max_unacked_messages_per_subscription.into());
-    /// Topics of a namespace; 0 = no limit.
+    /// Maximum number of topics per namespace. 0 means unlimited.
     MAX_TOPICS, max_topics: u32 = limit()
         .namespace(at("maxTopicsPerNamespace", "max_topics_per_namespace").unset(Json("0")))
         .setting(|it| it.max_topics_per_namespace.into());
-    /// Bytes of one entry; 0 = no limit but the broker's.
+    /// Maximum size of one entry in bytes. 0 means that only the broker's limit applies.
     MAX_MESSAGE_SIZE, max_message_size: u32 = policy(Whole)
         .topic(named("maxMessageSize").unset(Nothing));
 
-    /// Messages are deduplicated by their sequence ids.
+    /// Whether messages are deduplicated by their sequence ids.
     DEDUPLICATION, deduplication: bool = policy(Guarded(&Flag))
         .namespace(at("deduplication", "deduplicationEnabled"))
         .topic(named("deduplicationEnabled"))
         .setting(|it| it.broker_deduplication_enabled.into());
-    /// Delayed delivery.
+    /// The delayed delivery policy.
     DELAYED, delayed: DelayedDelivery = policy(DelayedDelivery::SHAPE)
         .namespace(at("delayedDelivery", "delayed_delivery_policies"))
         .topic(named("delayedDelivery"))
@@ -231,7 +232,7 @@ policies! {
             "active": it.delayed_delivery_enabled,
             "maxDeliveryDelayInMillis": it.delayed_delivery_max_delay_in_millis,
         }));
-    /// What the first use of a topic creates.
+    /// Whether missing topics are created automatically, and with how many partitions.
     AUTO_CREATION, auto_creation: AutoCreation = policy(AutoCreation::SHAPE)
         .rule(rules::auto_creation)
         .namespace(at("autoTopicCreation", "autoTopicCreationOverride"))
@@ -240,32 +241,32 @@ policies! {
             "topicType": it.allow_auto_topic_creation_type.show(),
             "defaultNumPartitions": it.default_num_partitions,
         }));
-    /// Subscriptions are created on first use.
+    /// Whether subscriptions are created automatically on first use.
     AUTO_SUBSCRIPTIONS, auto_subscriptions: bool =
         policy(Record(&[(ALLOWS_SUBSCRIPTIONS, Flag, Some(0))]))
         .namespace(at("autoSubscriptionCreation", "autoSubscriptionCreationOverride"))
         .topic(named("autoSubscriptionCreation")).event("autoSubscriptionCreationOverride")
         .setting(|it| json!({ ALLOWS_SUBSCRIPTIONS: it.allow_auto_subscription_creation }));
-    /// The types that subscriptions may have.
+    /// The allowed subscription types.
     SUBSCRIPTION_TYPES, subscription_types: SubTypes = policy(Shape::SubTypes)
         .namespace(at("subscriptionTypesEnabled", "subscription_types_enabled").unset(Json("[]")))
         .topic(named("subscriptionTypesEnabled").unset(Json("[]")).shows_to(Topic))
         .setting(|it| it.subscription_types_enabled.show().split(',').collect());
-    /// Messages must be encrypted.
+    /// Whether messages must be encrypted.
     ENCRYPTION, encryption_required: bool = policy(Flag)
         .namespace(at("encryptionRequired", "encryption_required").no_delete().unset(Json("false")))
         .setting(|it| it.encryption_require_on_producer.into()).setting_wins();
-    /// Whether the names of subscriptions must begin with the role. Authorization reads it.
+    /// Whether subscription names must start with the client's role. Used by authorization.
     AUTH_MODE = policy(Word(|it| it == "None" || it == "Prefix"))
         .namespace(at("subscriptionAuthMode", "subscription_auth_mode")
             .no_delete().unset(Json("\"None\"")));
-    /// The clusters to replicate to, which [`cluster_list`] reads.
+    /// The clusters to replicate to. The value is read by [`cluster_list`].
     REPLICATION = policy(Names)
         .namespace(at("replication", cluster_list::OF_NAMESPACE).unrouted())
         .topic(at("replication", cluster_list::OF_TOPIC))
         .setting(|it| json!([it.cluster_name]));
 
-    /// Which schema may follow which.
+    /// The schema compatibility strategy.
     SCHEMA_STRATEGY, schema_strategy: Strategy =
         policy(Word(|it| it == "UNDEFINED" || Strategy::from_name(it).is_some()))
         .namespace(at("schemaCompatibilityStrategy", "schema_compatibility_strategy")
@@ -273,28 +274,28 @@ policies! {
         .older(namespace::or_old_strategy)
         .topic(named("schemaCompatibilityStrategy").put()).local_only()
         .setting(|it| it.schema_compatibility_strategy.name().into());
-    /// The older form of [`SCHEMA_STRATEGY`].
+    /// The legacy form of [`SCHEMA_STRATEGY`].
     OLD_STRATEGY = policy(Word(|it| namespace::old_strategy(it).is_some())).namespace(
         at("schemaAutoUpdateCompatibilityStrategy", "schema_auto_update_compatibility_strategy")
             .put().no_delete().unset(Nothing));
-    /// Producers without a schema are refused on topics that have one.
+    /// Whether producers without a schema are rejected on topics that have a schema.
     SCHEMA_ENFORCED, schema_enforced: bool = policy(Flag)
         .namespace(at("schemaValidationEnforced", "schema_validation_enforced")
             .no_delete().unset(Json("false")))
         .topic(named("schemaValidationEnforced").no_delete().unset(Json("false"))).local_only()
         .setting(|it| it.is_schema_validation_enforced.into()).setting_wins();
-    /// Producers and consumers may register new schemas.
+    /// Whether producers and consumers may register new schemas.
     SCHEMA_UPDATES, schema_updates: bool = policy(Flag)
         .namespace(at("isAllowAutoUpdateSchema", "is_allow_auto_update_schema")
             .no_delete().unset(Setting))
         .setting(|it| it.is_allow_auto_update_schema_enabled.into());
-    /// Replicators may register new schemas even if other clients may not.
+    /// Whether replicators may register new schemas even if other clients may not.
     REPLICATOR_SCHEMAS, replicator_schemas: bool = policy(Flag).namespace(
         at("allowAutoUpdateSchemaWithReplicator", "is_allow_auto_update_schema_with_replicator")
             .unrouted())
         .setting(|_| true.into());
 
-    /// BookKeeper's quorums.
+    /// BookKeeper's ensemble and quorum sizes. Stored, but without effect.
     PERSISTENCE = policy(Record(&[
             ("bookkeeperEnsemble", Whole, Some(0)),
             ("bookkeeperWriteQuorum", Whole, Some(0)),
@@ -307,31 +308,31 @@ policies! {
             "bookkeeperEnsemble": 1, "bookkeeperWriteQuorum": 1, "bookkeeperAckQuorum": 1,
             "managedLedgerMaxMarkDeleteRate": 0.0,
         }));
-    /// Groups of bookies.
+    /// The bookie affinity groups. Stored, but without effect.
     BOOKIE_AFFINITY = policy(Open(&[])).inert(NO_BOOKIES)
         .namespace(at("persistence/bookieAffinity", "bookieAffinity")).hidden();
-    /// The time between snapshots of sequence ids.
+    /// The interval between deduplication snapshots. Stored, but without effect.
     SNAPSHOT_INTERVAL = policy(Whole).inert("sequence ids are stored with every entry")
         .rule(|_, it| rules::at_least_0(it, "interval must be greater than or equal to 0"))
         .namespace(at("deduplicationSnapshotInterval", "deduplicationSnapshotIntervalSeconds")
             .no_delete())
         .topic(named("deduplicationSnapshotInterval").shows_to(Topic))
         .event("deduplicationSnapshotIntervalSeconds");
-    /// Dispatch pauses while a cursor has too many holes to store.
+    /// Pauses dispatch if a cursor has too many ack holes to store. Has no effect in Vela.
     DISPATCHER_PAUSE = policy(Flag)
         .inert("every acknowledgment is stored, however many holes there are")
         .namespace(at("dispatcherPauseOnAckStatePersistent", PAUSE_FIELD).unset(Json("false")))
         .topic(at("dispatcherPauseOnAckStatePersistent", PAUSE_FIELD).unset(Json("false")))
         .setting(|_| false.into());
-    /// Plugins that filter entries.
+    /// The entry filter plugins. Has no effect in Vela.
     ENTRY_FILTERS = policy(Record(&[("entryFilterNames", Text, None)])).rule(rules::entry_filters)
         .inert("only the setting entryFilterNames chooses entry filters")
         .namespace(named("entryFilters")).topic(named("entryFilters"))
         .setting(|_| json!({ "entryFilterNames": "" }));
-    /// The older form of [`DISPATCH_RATE`].
+    /// The legacy form of [`DISPATCH_RATE`]. Stored, but without effect.
     CLUSTER_RATE = policy(DispatchRate::SHAPE).inert("set dispatchRate instead")
         .namespace(named("clusterDispatchRate").by_cluster().unrouted());
-    /// Properties of topics that become labels of metrics.
+    /// The topic properties that become metric labels. Stored, but without effect.
     METRIC_LABELS = policy(Names).inert("metrics have no labels from properties")
         .namespace(named("allowed_topic_property_keys_for_metrics").unrouted());
 }

@@ -14,7 +14,8 @@ fn document(value: Value) -> Document {
     serde_json::from_value(value).unwrap()
 }
 
-/// Calls `read` for a topic that has nothing but one document, and the default settings.
+/// Calls `read` with policy sources that consist of one document at `level` and the default
+/// settings.
 fn with<T>(level: PolicyLevel, only: &Document, read: impl FnOnce(&PolicySources<'_>) -> T) -> T {
     let none = Document::new();
     read(&PolicySources {
@@ -28,7 +29,7 @@ fn enforced(namespace: &Value) -> PolicySet {
     PolicySet::read(Namespace, &document(namespace.clone()), HERE)
 }
 
-/// A valid value in the normal form that differs from `default`.
+/// Returns a valid, normalized value that differs from `default`.
 fn sample(shape: Shape, default: &Value) -> Value {
     let words = [
         "Prefix",
@@ -54,7 +55,8 @@ fn sample(shape: Shape, default: &Value) -> Value {
     }
 }
 
-/// The numbers and booleans of a value as they are, as strings, or as floats.
+/// Rewrites the numbers and booleans in a value according to `spelling`: unchanged, as strings, or
+/// as floats.
 fn spelled(value: &Value, spelling: &str) -> Value {
     match (value, spelling) {
         (Value::Object(members), _) => Value::from_iter(
@@ -68,7 +70,7 @@ fn spelled(value: &Value, spelling: &str) -> Value {
     }
 }
 
-/// The documents that a value leaves by each way in.
+/// Returns the stored document that results from each way of submitting a policy value.
 fn ways_in(
     policy: &Policy,
     level: PolicyLevel,
@@ -167,7 +169,7 @@ fn a_stored_value_that_was_never_enforced_deletes_nothing() {
             "message_age": { "limitTime": 1e3, "policy": evict },
         },
     });
-    // The quotas still override the broker's, which may evict.
+    // These quotas still override the broker's default quota, which may evict messages.
     let policy = vela_config::Value::parse(evict, None).unwrap();
     let unlimited = Some(BacklogQuota {
         policy,

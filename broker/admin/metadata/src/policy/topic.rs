@@ -1,5 +1,5 @@
-//! The document of a topic, which its partitions share. Global policies (`isGlobal=true`) are in a
-//! member of their own, and apply where no local policy is set.
+//! A topic's policy document, which its partitions share. Global policies (`isGlobal=true`) are
+//! stored in a separate member, and apply wherever no local policy is set.
 
 use std::collections::BTreeMap;
 
@@ -10,24 +10,26 @@ use super::values::PolicyValue;
 use super::{DispatchRate, MAX_MESSAGE_SIZE, Policy, PolicyError, PolicySources, rules};
 use crate::{Document, members};
 
-/// The member that holds the global policies.
+/// The document member that holds a topic's global policies.
 pub const GLOBAL: &str = "global";
-/// Backlog quotas by type. Each is a policy of its own.
+/// The document member that holds a topic's backlog quotas by type. Each quota is a separate
+/// policy.
 pub const TOPIC_QUOTAS: &str = "backLogQuotaMap";
-/// Values of [`SUBSCRIPTION_RATE`](super::SUBSCRIPTION_RATE) by subscription.
+/// The document member that holds [`SUBSCRIPTION_RATE`](super::SUBSCRIPTION_RATE) values by
+/// subscription name.
 pub const SUBSCRIPTION_RATES: &str = "dispatchRateBySubscription";
 
-/// One of a topic's two sets of policies. Changing one never changes the other.
+/// Selects a topic's local or global policies. Changing one set never changes the other.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum PolicyScope {
-    /// Those of this cluster.
+    /// The policies that apply only on this cluster.
     Local,
-    /// Those that travel between clusters.
+    /// The policies that are replicated to all clusters.
     Global,
 }
 
 impl PolicyScope {
-    /// The policies of this scope in a topic's document.
+    /// Extracts this scope's policies from a topic's document.
     pub fn stored(self, mut document: Document) -> Document {
         match (self, document.remove(GLOBAL)) {
             (PolicyScope::Local, _) => document,
@@ -36,7 +38,8 @@ impl PolicyScope {
         }
     }
 
-    /// The policies of this scope, together with those that it inherits from the other.
+    /// Returns this scope's effective policies. The local scope inherits unset policies from the
+    /// global scope.
     pub fn applied(self, document: Document) -> Document {
         match self {
             PolicyScope::Local => effective_policies(document),
@@ -58,7 +61,8 @@ impl PolicyScope {
     }
 }
 
-/// The local policies of a topic's document, and the global ones where no local one is set.
+/// Merges a topic's policies: the local policies, plus the global policies wherever no local policy
+/// is set.
 pub fn effective_policies(mut document: Document) -> Document {
     let Some(Value::Object(mut effective)) = document.remove(GLOBAL) else {
         return document;
@@ -70,7 +74,7 @@ pub fn effective_policies(mut document: Document) -> Document {
             {
                 global.extend(local);
             }
-            // An empty list of subscription types is no policy.
+            // An empty list of subscription types counts as unset.
             (Some(_), Value::Array(local)) if local.is_empty() => {}
             (_, local) => {
                 effective.insert(field, local);
@@ -80,10 +84,10 @@ pub fn effective_policies(mut document: Document) -> Document {
     effective
 }
 
-/// Sets a policy among those of one scope to what [`Policy::parse`] has returned.
+/// Sets a policy in `own`, the policies of one scope, to a value returned by [`Policy::parse`].
 ///
 /// # Errors
-/// The value contradicts a setting or another policy in `sources`.
+/// Fails if the value conflicts with a setting or another policy in `sources`.
 pub fn set(
     own: &mut Document,
     policy: &Policy,
@@ -105,7 +109,7 @@ pub fn set(
     Ok(())
 }
 
-/// The dispatch rates of single subscriptions, by name.
+/// Returns the dispatch rates of individual subscriptions, by subscription name.
 pub fn subscription_rates(policies: &Document) -> BTreeMap<String, DispatchRate> {
     members(policies, SUBSCRIPTION_RATES)
         .filter_map(|(name, rate)| Some((name.clone(), DispatchRate::from_json(rate)?)))

@@ -1,19 +1,19 @@
-//! The types in which policies are enforced, each with its JSON shape.
+//! The Rust types of enforced policies, each with its JSON shape.
 
 use serde_json::{Value, json};
 use vela_config::{OffloadPolicy, QuotaPolicy, Settings, Strategy, SubTypes, Value as _};
 
 use super::shape::Shape::{self, Bits, Flag, Guarded, Open, Record, Text, Whole, Word};
 
-/// The most partitions of an automatically created topic. A larger policy is capped.
+/// Maximum number of partitions of an auto-created topic. A larger policy value is capped.
 const MAX_PARTITIONS: u32 = 100_000;
 
-/// The type of an enforced policy.
+/// The Rust type of an enforced policy's value.
 pub(super) trait PolicyValue: Copy + Default + PartialEq {
-    /// Converts a value in the normal form. `None` if it sets nothing.
+    /// Converts a normalized JSON value. Returns `None` if the value sets nothing.
     fn from_json(value: &Value) -> Option<Self>;
 
-    /// The value in force if this one overrides an inherited one.
+    /// Returns the effective value when `self` overrides an inherited value.
     fn over(self, _inherited: Self) -> Self {
         self
     }
@@ -31,7 +31,8 @@ impl PolicyValue for u32 {
     }
 }
 
-/// The one member of the only switch that Pulsar wraps in an object.
+/// The JSON member of the auto-subscription policy, the only boolean policy that Pulsar wraps in an
+/// object.
 pub(super) const ALLOWS_SUBSCRIPTIONS: &str = "allowAutoSubscriptionCreation";
 
 impl PolicyValue for bool {
@@ -53,12 +54,13 @@ impl PolicyValue for SubTypes {
     }
 }
 
-/// Messages and bytes per second or per another period. As a limit, 0 means none in that dimension.
+/// A number of messages and of bytes per second, or per another period. When used as a limit, 0
+/// means unlimited in that dimension.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct Rate {
-    /// Messages.
+    /// Number of messages per period.
     pub messages: u64,
-    /// Bytes.
+    /// Number of bytes per period.
     pub bytes: u64,
 }
 
@@ -68,13 +70,14 @@ impl Rate {
         ("publishThrottlingRateInByte", Bits(64), Some(-1)),
     ]);
 
-    /// The rate in two members of an object. Absent and negative numbers are no limit.
+    /// Reads a rate from two members of a JSON object. An absent or negative number means
+    /// unlimited.
     pub fn of_members(object: &Value, names: [&str; 2]) -> Rate {
         let [messages, bytes] = names.map(|name| object[name].as_u64().unwrap_or(0));
         Rate { messages, bytes }
     }
 
-    /// The saturating difference.
+    /// Returns `self` minus `other`, saturating at zero.
     #[inline]
     pub fn less(self, other: Rate) -> Rate {
         Rate {
@@ -95,14 +98,14 @@ fn period(rate: &Value) -> u32 {
     u32::from_json(&rate["ratePeriodInSecond"]).map_or(1, |it| it.max(1))
 }
 
-/// So many messages and bytes in each period.
+/// A dispatch rate limit: the number of messages and bytes allowed per period.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct DispatchRate {
-    /// For each period; 0 = no limit in that dimension.
+    /// The limit per period. 0 means unlimited in that dimension.
     pub limit: Rate,
-    /// The period.
+    /// The length of the period, in seconds.
     pub period_seconds: u32,
-    /// The topic's publish rate is added to the limit.
+    /// Whether the topic's publish rate is added to the limit.
     pub relative: bool,
 }
 
@@ -136,12 +139,12 @@ impl PolicyValue for DispatchRate {
     }
 }
 
-/// How often one consumer may subscribe in a period.
+/// A limit on how often one consumer may subscribe per period.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct SubscribeRate {
-    /// 0 = no limit.
+    /// Maximum number of subscribe attempts per period. 0 means unlimited.
     pub attempts: u64,
-    /// The period.
+    /// The length of the period, in seconds.
     pub period_seconds: u32,
 }
 
@@ -162,13 +165,13 @@ impl PolicyValue for SubscribeRate {
     }
 }
 
-/// How much a topic keeps of its acknowledged messages; `None` = no limit. Exceeding either limit
-/// deletes a ledger, so nothing is retained if one is 0.
+/// The retention limits for a topic's acknowledged messages. `None` means unlimited. A ledger is
+/// deleted once either limit is exceeded, so nothing is retained if either is 0.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct Retention {
-    /// How long a ledger stays after it was closed, milliseconds.
+    /// Time for which a ledger is retained after it was closed, in milliseconds.
     pub time_ms: Option<u64>,
-    /// Bytes that the topic keeps, its backlog included.
+    /// Number of bytes that the topic retains, including its backlog.
     pub bytes: Option<u64>,
 }
 
@@ -178,7 +181,7 @@ impl Retention {
         ("retentionSizeInMB", Whole, Some(0)),
     ]);
 
-    /// From Pulsar's numbers, where a negative one is no limit.
+    /// Creates a retention policy from Pulsar's values, where a negative value means unlimited.
     pub fn new(minutes: i64, mebibytes: i64) -> Self {
         let limit = |count: i64, unit: u64| Some(u64::try_from(count).ok()?.saturating_mul(unit));
         Self {
@@ -187,7 +190,8 @@ impl Retention {
         }
     }
 
-    /// Whether a ledger is retained that was closed `age_ms` ago, and has `newer` bytes after it.
+    /// Returns whether to retain a ledger that was closed `age_ms` ago and is followed by `newer`
+    /// bytes.
     #[inline]
     pub fn keeps(self, age_ms: u64, newer: u64) -> bool {
         self.time_ms.is_none_or(|time| age_ms < time)
@@ -203,14 +207,15 @@ impl PolicyValue for Retention {
     }
 }
 
-/// A backlog quota. Its type says which of the two limits counts; `None` = no limit.
+/// A backlog quota. The quota's type determines which of the two limits applies. `None` means
+/// unlimited.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct BacklogQuota {
-    /// The limit of the size.
+    /// The backlog size limit, in bytes.
     pub bytes: Option<u64>,
-    /// The limit of the age.
+    /// The backlog age limit, in seconds.
     pub seconds: Option<u64>,
-    /// What happens at the limit.
+    /// The action to take when the limit is reached.
     pub policy: QuotaPolicy,
 }
 
@@ -239,7 +244,7 @@ impl BacklogQuota {
 }
 
 impl PolicyValue for BacklogQuota {
-    /// As in Pulsar a size of 0 is a limit, and an age of 0 is none.
+    /// As in Pulsar, a size of 0 is a real limit, whereas an age of 0 means unlimited.
     fn from_json(value: &Value) -> Option<Self> {
         Some(Self {
             bytes: value["limitSize"].as_u64(),
@@ -254,9 +259,9 @@ impl PolicyValue for BacklogQuota {
 pub struct InactivePolicy {
     /// Whether inactive topics are deleted at all.
     pub delete: bool,
-    /// Subscriptions without a backlog do not keep a topic.
+    /// Whether a topic also counts as inactive if it has subscriptions but none has a backlog.
     pub caught_up: bool,
-    /// The time of inactivity, in milliseconds.
+    /// The inactivity period after which a topic is deleted, in milliseconds.
     pub after_ms: u64,
 }
 
@@ -293,12 +298,12 @@ impl PolicyValue for InactivePolicy {
     }
 }
 
-/// What the first use of a missing topic creates.
+/// The policy for automatically creating missing topics.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct AutoCreation {
-    /// Topics are created on first use.
+    /// Whether topics are created on first use.
     pub allowed: bool,
-    /// The partitions of new topics; 0 = they are not partitioned.
+    /// The number of partitions of auto-created topics. 0 means non-partitioned.
     pub partitions: u32,
 }
 
@@ -309,7 +314,7 @@ impl AutoCreation {
         ("defaultNumPartitions", Whole, None),
     ]);
 
-    /// The same with at most so many partitions; 0 = no limit.
+    /// Returns the policy with its partition count capped at `most`. 0 means no cap.
     pub fn capped(mut self, most: u32) -> Self {
         if most > 0 {
             self.partitions = self.partitions.min(most);
@@ -331,14 +336,14 @@ impl PolicyValue for AutoCreation {
     }
 }
 
-/// Delayed delivery. Each member is inherited by itself.
+/// The delayed delivery policy. Each field is inherited independently.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct DelayedDelivery {
-    /// Messages are kept back until their time.
+    /// Whether messages are held back until their delivery time.
     pub active: Option<bool>,
-    /// The precision of delays, milliseconds; 0 = inherited.
+    /// The precision of delays, in milliseconds. 0 means inherited.
     pub tick_ms: u64,
-    /// The longest delay, milliseconds; 0 = no limit.
+    /// The maximum delay, in milliseconds. 0 means unlimited.
     pub max_ms: Option<u64>,
 }
 
@@ -371,14 +376,16 @@ impl PolicyValue for DelayedDelivery {
 pub(super) const BYTES_MEMBER: &str = "managedLedgerOffloadThresholdInBytes";
 pub(super) const SECONDS_MEMBER: &str = "managedLedgerOffloadThresholdInSeconds";
 pub(super) const LAG_MEMBER: &str = "managedLedgerOffloadDeletionLagInMillis";
-/// The bucket that the other members name is not used.
+/// The JSON shape of the offload policy. Pulsar's other members, which configure a bucket, are
+/// ignored.
 pub(super) const OFFLOAD_SHAPE: Shape = Open(&[
     (BYTES_MEMBER, Whole, None),
     (SECONDS_MEMBER, Whole, None),
     (LAG_MEMBER, Whole, None),
 ]);
 
-/// A broker with a bucket has checked the settings.
+/// Returns the broker-level offload policy. Errors can be ignored here, because a broker with a
+/// bucket has already validated these settings.
 pub(super) fn offload_setting(settings: &Settings) -> Value {
     let policy = OffloadPolicy::of(settings).unwrap_or_default();
     json!({ BYTES_MEMBER: policy.bytes, SECONDS_MEMBER: policy.seconds, LAG_MEMBER: policy.lag_ms })

@@ -1,7 +1,8 @@
-//! The memory of the letters that a replay holds.
+//! Memory accounting for the dead letters that a replay holds.
 //!
-//! Its receipts come on the same connection as its letters, so no letter may wait at the gate until an earlier one is done.
-//! Letters therefore leave the gateway's pools at once, and are charged to the broker's account.
+//! A replay's receipts arrive on the same connection as its dead letters, so a message must not be
+//! blocked by flow control until an earlier message is done. Dead letters are therefore released
+//! from the gateway's pools immediately, and charged to the broker's memory account instead.
 
 use crate::gateway::Link;
 use crate::gateway::memory::{Charge, SEND_OVERHEAD};
@@ -9,13 +10,14 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use vela_limiter::OutOfMemory;
 
-/// Entries between two measurements of what the client keeps about unacknowledged batches.
+/// Number of entries between measurements of the client's bookkeeping for unacknowledged batches.
 const MEASURE_EVERY: usize = 256;
 
-/// Lets entries through the gate until the broker has no memory for one.
+/// Lets entries through the flow control gate until the broker runs out of memory, and returns that
+/// error.
 ///
-/// The client holds one window that is read ahead, one that is sent, and the batch between them. Which entries these are is
-/// not known here, so the largest ones so far are charged.
+/// The client holds one window of prefetched entries, one window being sent, and the batch between
+/// them. Which entries those are is unknown here, so the largest entries seen so far are charged.
 pub(super) async fn admit(link: &Link, window: usize) -> OutOfMemory {
     let (mut largest, mut held) = (BinaryHeap::new(), None);
     let (mut entries, mut letters, mut bookkeeping) = (0_usize, 0, 0);

@@ -1,7 +1,9 @@
-//! The page's replay of dead letters: `replayPlan` tells who would get them, and `replay` sends them.
+//! Dead letter replay for the web UI: `replayPlan` reports who would receive the messages, and
+//! `replay` sends them.
 //!
-//! Both run [`vela_client::replay`] with the caller's role, for a bounded time. The broker keeps nothing between requests. A
-//! letter names its own target, so `replay` sends only to the topics that the caller has confirmed.
+//! Both run [`vela_client::replay`] with the caller's role, for a bounded time. The broker keeps no
+//! state between requests. Each dead letter names its own target topic, so `replay` sends only to
+//! the topics that the caller has confirmed.
 
 mod letters;
 mod recipients;
@@ -23,19 +25,23 @@ use vela_client::replay::{Plan, Replay, Selection};
 use vela_client::{Error, MessageId};
 use vela_engine::admin::Answer;
 
-/// Replays and plans that run at once. Further ones wait, then get 503.
+/// Maximum number of concurrent replay and plan requests. Further requests wait, and get 503 on
+/// timeout.
 pub(super) const REPLAYS: u64 = 2;
-/// Letters of one request. The next request gets the rest.
+/// Maximum number of dead letters per request. The next request handles the rest.
 const LETTERS_MAX: u64 = 10_000;
-/// Each window takes a round trip, so a request with a small one has fewer letters.
+/// Maximum number of windows per request. Each window takes a round trip, so a request with a small
+/// window handles fewer messages.
 const WINDOWS_MAX: u64 = 1000;
-/// Letters that are read ahead, and letters without a receipt.
+/// Maximum window size: the number of dead letters that are prefetched, and the number that are
+/// sent without a receipt.
 const WINDOW_MAX: u64 = 64;
-/// A window of the largest messages takes at most this fraction of `memoryLimit`.
+/// A window of maximum-size messages may use at most `memoryLimit` divided by this number.
 const WINDOW_DIVISOR: u64 = 16;
-/// A request begins no further window after this many seconds of sending.
+/// A request starts no new window after this many seconds of sending.
 const SENDING_SECONDS: u64 = 5;
-/// After this many seconds a request gets 503. The page waits a little longer.
+/// Request timeout in seconds, after which the response is 503. The web UI's own timeout is
+/// slightly longer.
 const REQUEST_SECONDS: u64 = 25;
 
 pub(super) fn routes() -> Routes {
@@ -104,7 +110,7 @@ async fn send(mut replay: Replay) -> ApiResult {
         "left": replay.left(),
         "more": goes_on || replay.has_more(),
     });
-    // The subscription must be free before the next request comes.
+    // Close the consumer now, so that the subscription is free before the next request arrives.
     if let Err(error) = replay.close().await {
         tracing::debug!(%error, "the consumer of a replay is closed with its connection");
     }
@@ -114,12 +120,13 @@ async fn send(mut replay: Replay) -> ApiResult {
 struct Planned {
     plan: Plan,
     recipients: Vec<Recipient>,
-    /// The `limit` with which a replay ends where this plan does. It includes the letters for excluded topics.
+    /// The `limit` that makes a replay stop where this plan stops. Includes the dead letters for
+    /// excluded topics.
     limit: u64,
     _lease: Lease,
 }
 
-/// The client of one request, and the letters that it is about.
+/// The state of one replay request: its internal client and the selected dead letters.
 struct Job {
     api: ApiState,
     caller: Caller,
@@ -140,7 +147,8 @@ impl Job {
         let (ids, subscription) = (chosen_ids(&fields)?, target.part("subscription"));
         let limit = u64::try_from(body::number(&fields, "limit", i64::MAX)?)
             .map_err(|_| response::invalid("limit must not be negative"))?;
-        // The consumer would create a missing subscription, with all that a retention has kept.
+        // Check that the subscription exists. Otherwise the consumer would create it, and replay
+        // all retained messages.
         let (existing, _) = subscriptions_of(&api, &target.topics()).await?;
         if !existing.iter().flatten().any(|name| name == subscription) {
             return Err(target.error(Answer::NoSubscription));
@@ -181,7 +189,7 @@ impl Job {
         })
     }
 
-    /// Gives the client its letters while `work` runs. Breaking that off loses none of them.
+    /// Runs `work` while feeding dead letters to the client. Aborting the work loses no messages.
     async fn run<T>(&self, work: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
         let gate = &self.link.gate;
         let why = tokio::select! {
@@ -198,7 +206,8 @@ impl Job {
     }
 }
 
-/// The member `ids`, each `ledger:entry:partition:index`. Only its absence means all letters.
+/// Parses the `ids` field, a list of `ledger:entry:partition:index`. Only an absent field selects
+/// all dead letters; an empty list is an error.
 fn chosen_ids(fields: &Object<'_>) -> Result<Vec<MessageId>, ApiError> {
     let Some(list) = fields.member("ids") else {
         return Ok(Vec::new());

@@ -1,4 +1,4 @@
-//! The subscriptions that would get the letters of a plan.
+//! Finds the subscriptions that would receive the dead letters of a replay plan.
 
 use crate::authorization::authorize;
 use crate::pool::Lease;
@@ -14,14 +14,16 @@ use vela_engine::name::TopicName;
 use vela_engine::principal::Principal;
 use vela_log::summary::COMPACTION_CURSOR;
 
-/// Subscriptions that are named for one target. The others are counted.
+/// Maximum number of subscriptions listed by name per target topic. Further subscriptions are only
+/// counted.
 const NAMES_MAX: usize = 100;
-/// Copies of a name: in the plan, here, and in the tree and the text of the response.
+/// Number of copies of each name in memory: in the plan, in this module, and in the response's JSON
+/// tree and text.
 const COPIES: usize = 4;
-/// The memory of a target's producer, without its name.
+/// Estimated memory of the producer for one target topic, excluding its name.
 const PRODUCER_BYTES: usize = 4 << 10;
 
-/// A topic or partition that letters go to.
+/// A topic or partition to which dead letters would be replayed.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Recipient {
@@ -31,7 +33,8 @@ pub(super) struct Recipient {
     other_subscriptions: usize,
 }
 
-/// Lists the targets of a plan, and excludes those that must get no letters.
+/// Lists a replay plan's target topics, and excludes from the plan any target that must not receive
+/// messages.
 pub(super) async fn find(
     api: &ApiState,
     principal: Option<&Principal>,
@@ -53,7 +56,8 @@ pub(super) async fn find(
     Ok((all, lease))
 }
 
-/// Whoever may publish to a topic may also read its statistics, which name its subscriptions.
+/// Describes one target topic, or returns the reason for excluding it. Listing its subscriptions
+/// reveals nothing new: a role that may publish to a topic may also read its stats.
 async fn examine(
     api: &ApiState,
     principal: Option<&Principal>,
@@ -84,7 +88,8 @@ async fn examine(
     }))
 }
 
-/// The subscriptions of each topic, but for that of compaction. A missing topic has none.
+/// Returns each topic's subscriptions, excluding the compaction cursor. A missing topic gives an
+/// empty list.
 pub(super) async fn subscriptions_of(
     api: &ApiState,
     topics: &[TopicName],

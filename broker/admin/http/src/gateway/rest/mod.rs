@@ -1,5 +1,5 @@
-//! REST produce: `POST /topics/DOMAIN/TENANT/NAMESPACE/TOPIC`. A request opens producers, publishes its messages, and
-//! is answered when each has a receipt or an error.
+//! REST produce: `POST /topics/DOMAIN/TENANT/NAMESPACE/TOPIC`. A request opens producers and
+//! publishes its messages. The response is sent once every message has a receipt or an error.
 
 mod names;
 mod request;
@@ -32,11 +32,11 @@ use vela_engine::admin::{Answer, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_proto::ServerError;
 
-/// The values of `errorCode`.
+/// Values of the `errorCode` field in a message's result.
 const MAY_RETRY: u8 = 1;
 const FAILED: u8 = 2;
 
-/// How long a request waits for a topic to free its producer's name.
+/// Time that a request waits for the topic to release the producer name.
 const NAME_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) fn routes() -> Routes {
@@ -50,7 +50,7 @@ pub(super) fn routes() -> Routes {
     of("persistent").merge(of("non-persistent"))
 }
 
-/// The answer to a request.
+/// The response body of a REST produce request.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Results {
@@ -58,7 +58,7 @@ struct Results {
     schema_version: i64,
 }
 
-/// The outcome of one message.
+/// The publish result of one message.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Published {
@@ -69,7 +69,7 @@ struct Published {
     schema_version: u8,
 }
 
-/// A topic or partition that messages of the request go to.
+/// A topic or partition to which the request publishes, with its producer.
 struct Destination {
     partition: i64,
     producer: Result<Producer<Bytes>, Error>,
@@ -83,7 +83,8 @@ async fn produce(
 ) -> ApiResult {
     let gateway = &api.gateway;
     let account = Account::new(&gateway.inbound, caller.owner);
-    // The messages take far more memory than their text, so they are not kept while the request waits for it.
+    // Parse only to measure the size. Parsed messages take far more memory than their text, so they
+    // are not kept while the request waits for memory.
     let size = Request::read(&body)?.size();
     let admitted = timeout(OPEN_TIMEOUT, account.admit(size)).await;
     let _charge = admitted.map_err(|_| crowded(&account))?;
@@ -116,7 +117,8 @@ async fn produce(
             *producer.schema_version().first_chunk()?,
         ))
     });
-    // The name must be free at the topic before the next request takes it.
+    // Close the producers, so that the topic releases the producer name before the next request
+    // uses it.
     let closing: JoinSet<_> = producers()
         .cloned()
         .map(|producer| async move { producer.close().await })
@@ -134,7 +136,7 @@ async fn produce(
     })
 }
 
-/// The answer to a request that has waited for memory in vain.
+/// Returns the error for a request that timed out waiting for memory.
 fn crowded(account: &Account) -> ApiError {
     if !account.is_over_share() {
         return response::unavailable("Other messages hold the memory; try again");
@@ -143,7 +145,8 @@ fn crowded(account: &Account) -> ApiError {
     response::reason(StatusCode::TOO_MANY_REQUESTS, text).into()
 }
 
-/// Like [`topics_of`], but a cluster looks again with current metadata before it reports a missing topic or partition.
+/// Like [`topics_of`], but in a cluster retries with up-to-date metadata before reporting a missing
+/// topic or partition.
 async fn confirmed_topics(
     api: &ApiState,
     target: &mut TopicTarget,
@@ -164,7 +167,8 @@ async fn confirmed_topics(
     }
 }
 
-/// The topics that the messages go to in turn, with their partition numbers. A partition that is not there has no name.
+/// Returns the topics to which the messages are published round-robin, with their partition
+/// indexes. The name is `None` for a partition that does not exist.
 async fn topics_of(
     api: &ApiState,
     target: &TopicTarget,
@@ -207,8 +211,9 @@ async fn topics_of(
     }
 }
 
-/// `None`: the broker gives the producer a new name. Sequence ids of a request that names no producer must not meet
-/// those of other requests, or deduplication would drop its messages.
+/// Locks a producer name for the request. Returns `None` if the broker should generate a unique
+/// name: when a request has sequence ids but no producer name, its ids must not collide with those
+/// of other requests, or deduplication would drop its messages.
 async fn claim_name(
     names: &ProducerNames,
     topic: &str,
@@ -278,8 +283,9 @@ async fn open(
     destinations
 }
 
-/// An abandoned request gives up its [`Claim`] at once, but the topic frees the name only when it sees that request's
-/// connection end. So a name that is taken is tried again until [`NAME_GRACE`] has passed.
+/// Opens a producer, and retries for up to [`NAME_GRACE`] while its name is in use. An abandoned
+/// request releases its [`Claim`] immediately, but the topic releases the name only when that
+/// request's connection closes.
 async fn open_one(
     client: &Client,
     topic: &TopicName,
@@ -294,7 +300,8 @@ async fn open_one(
             builder = builder.name(name);
         }
         match builder.build().await {
-            // Limits have the same code, and are refused at once.
+            // Check the message too: producer limits use the same error code, and must fail without
+            // retries.
             Err(Error::Broker {
                 code: ServerError::ProducerBusy,
                 message,
@@ -306,7 +313,8 @@ async fn open_one(
     }
 }
 
-/// A refusal of the schema, the role or the name fails the request; any other fails only the messages for that topic.
+/// Fails the whole request if a producer was rejected for its schema, role or name. Any other error
+/// fails only the messages for that topic.
 fn check_opened(destinations: &[Destination]) -> Result<(), ApiError> {
     for error in destinations
         .iter()
@@ -332,7 +340,7 @@ fn check_opened(destinations: &[Destination]) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Publishes the messages to the destinations in turn, and returns the result of each.
+/// Publishes the messages round-robin to the destinations, and returns each message's result.
 async fn publish(
     messages: Vec<Message>,
     encoder: &Encoder,
@@ -375,9 +383,10 @@ fn send(message: Message, encoder: &Encoder, to: &Destination) -> Result<SendFut
         .map_err(|error| failure(to, &error))
 }
 
-/// The `errorCode` and `errorMsg` of a message that was not stored.
+/// Returns the `errorCode` and `errorMsg` for a message that was not stored.
 fn failure(to: &Destination, error: &Error) -> (u8, String) {
-    // A producer repeats refused sends until they time out, and the refusal says more than the timeout.
+    // A producer retries rejected sends until they time out. Report the last rejection, which is
+    // more informative than the timeout.
     let refused = to.producer.as_ref().ok().and_then(Producer::last_refusal);
     let error = refused
         .as_ref()

@@ -1,8 +1,9 @@
-//! The names of the producers that REST requests open. A topic allows each name once at a time, through whichever broker
-//! the requests come.
+//! Locks the producer names that REST requests use. A topic allows only one producer per name at a
+//! time, regardless of which broker a request arrives at.
 //!
-//! In a cluster a default name has the broker's id. A name that the request gives is locked at this broker and at the
-//! oldest ones, in the order of their ids. The topic's owner would not do: a request outlives a move of its shard.
+//! In a cluster, a default name includes the broker's id. A name given by the request is locked on
+//! this broker and on the oldest brokers, in order of broker id. Locking on the topic's owner would
+//! not be enough, because a request can outlive a move of the topic's shard.
 
 use crate::cluster::peers::{PeerStream, Peers};
 use crate::gateway::OPEN_TIMEOUT;
@@ -20,10 +21,12 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 use vela_engine::cluster::BrokerId;
 
-/// The header of a peer's stream that locks a name. Its value is the [`key_of`] that name.
+/// Header of a peer stream that requests a producer name lock. Its value is the name's [`key_of`]
+/// digest.
 pub(crate) const NAME_LOCK: &str = "x-vela-name-lock";
 const DEFAULT_NAME: &str = "RestProducer";
-/// So many of the oldest brokers lock each given name. With two, a lock survives the loss of either.
+/// Number of oldest brokers on which each client-supplied name is locked. With two, a lock survives
+/// the loss of either broker.
 const ARBITERS: usize = 2;
 
 pub(crate) struct ProducerNames {
@@ -31,14 +34,15 @@ pub(crate) struct ProducerNames {
     peers: Option<Arc<Peers>>,
 }
 
-/// A name that is in use until this is dropped.
+/// A lock on a producer name, released when this value is dropped.
 pub(super) struct Claim {
     name: String,
     _own: Lock,
     _at_peers: Vec<PeerStream>,
 }
 
-/// The keys that are locked at this broker: at most one for each HTTP connection and each stream of a peer.
+/// The producer name keys that are locked on this broker: at most one per HTTP connection and one
+/// per peer stream.
 #[derive(Default)]
 struct Locks {
     taken: Mutex<BTreeSet<String>>,
@@ -50,7 +54,8 @@ struct Lock {
     key: String,
 }
 
-/// A digest, because names may be too long for a header.
+/// Returns the lock key for a topic and producer name. The key is a digest, because names may be
+/// too long for a header.
 fn key_of(topic: &str, name: &str) -> String {
     let mut digest = Context::new(&SHA256);
     digest.update(&(topic.len() as u64).to_be_bytes());
@@ -71,7 +76,8 @@ impl ProducerNames {
         }
     }
 
-    /// Waits until other requests with this name are done; 503 after [`OPEN_TIMEOUT`].
+    /// Locks a producer name, waiting for other requests that use it. Fails with 503 after
+    /// [`OPEN_TIMEOUT`].
     pub(super) async fn claim(&self, topic: &str, name: &str) -> Result<Claim, ApiError> {
         let (key, deadline) = (key_of(topic, name), Instant::now() + OPEN_TIMEOUT);
         let (mut older, mut younger) = (Vec::new(), Vec::new());
@@ -97,7 +103,8 @@ impl ProducerNames {
         })
     }
 
-    /// The default name, with the lowest number that is free. Names are used again, because deduplication remembers each.
+    /// Locks a default producer name with the lowest free number. Names are reused, because
+    /// deduplication keeps state for every name.
     pub(super) fn claim_default(&self, topic: &str) -> Claim {
         let broker = self.peers.as_ref().map(|peers| peers.cluster.now().me);
         let mut number = 0;
@@ -118,7 +125,8 @@ impl ProducerNames {
         }
     }
 
-    /// Waits for the lock that a peer's stream asks for, and keeps it until the stream ends.
+    /// Acquires the name lock that a peer's stream requests, and holds the lock until the stream
+    /// closes.
     pub(crate) async fn lock_for_peer(&self, request: Request<Incoming>) -> Result<(), ApiError> {
         let key = request.headers().get(NAME_LOCK);
         let key = key.and_then(|key| key.to_str().ok());
@@ -136,7 +144,8 @@ impl ProducerNames {
     }
 }
 
-/// `None` if the peer is away, or of a version without these locks. The topic still refuses a second producer of a name.
+/// Locks a name on a peer. Returns `None` if the peer is unavailable or too old to support these
+/// locks. The topic still rejects a second producer with the same name.
 async fn lock_at(
     peers: &Peers,
     peer: BrokerId,

@@ -1,4 +1,5 @@
-//! The body of a REST produce request. As in Pulsar, a field of the wrong JSON type is 400, and other faults are 500.
+//! Parses the body of a REST produce request. As in Pulsar, a field of the wrong JSON type gives
+//! 400, and other errors give 500.
 
 use crate::body::RequestBody;
 use crate::gateway::fields::{Envelope, Fields, time_at};
@@ -11,13 +12,14 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use vela_client::Outgoing;
 
-/// Messages of one request. More are refused with 413.
+/// Maximum number of messages per request. Larger requests are rejected with 413.
 const MESSAGES_MAX: usize = 10_000;
 
 pub(super) struct Request {
     pub(super) producer_name: Option<String>,
     pub(super) schema_version: Option<u64>,
-    /// Vela's own, for the web page: the producer declares no schema, so the topic gets none.
+    /// A Vela extension for the web UI: the producer declares no schema, so no schema is registered
+    /// for the topic.
     pub(super) schemaless: bool,
     pub(super) key_schema: Option<String>,
     pub(super) value_schema: Option<String>,
@@ -73,7 +75,8 @@ impl Request {
         })
     }
 
-    /// Bytes that the messages take in memory until they are stored, besides the body itself.
+    /// Returns the memory in bytes that the messages use until they are stored, excluding the
+    /// request body itself.
     pub(super) fn size(&self) -> usize {
         let each =
             |message: &Message| message.payload.len() + message.envelope.overhead() + SEND_OVERHEAD;

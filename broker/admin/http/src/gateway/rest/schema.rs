@@ -1,4 +1,5 @@
-//! The schema of a REST request, and how it turns the text of a payload into bytes.
+//! The schema of a REST produce request, and the encoding of payload text to bytes according to
+//! that schema.
 
 use crate::gateway::fields::Fields;
 use bytes::{Buf, BufMut, Bytes};
@@ -10,7 +11,8 @@ use vela_client::schema::{KeyValue, SchemaType};
 use vela_client::{Schema, SchemaInfo};
 use vela_engine::schema::{self as stored, avro::Avro};
 
-/// A schema for a producer whose values are encoded already.
+/// A producer schema that only declares its schema info. Values are passed through, because they
+/// are already encoded.
 pub(crate) struct Declared(pub(crate) Option<SchemaInfo>);
 
 impl Schema for Declared {
@@ -35,7 +37,7 @@ fn kind_of(name: &str) -> Result<SchemaType, String> {
     kind.ok_or_else(|| format!("\"{name:.64}\" is no type of schema"))
 }
 
-/// The schema that the fields `keySchema` and `valueSchema` name.
+/// Builds the schema described by the request's `keySchema` and `valueSchema` fields.
 pub(super) fn declared(key: Option<&str>, value: Option<&str>) -> Result<SchemaInfo, String> {
     let value = match value {
         Some(text) => parse(text).map_err(|error| format!("valueSchema: {error}"))?,
@@ -63,10 +65,11 @@ fn parse(text: &str) -> Result<SchemaInfo, String> {
     })
 }
 
-/// Encodes the messages of one schema.
+/// Encodes message payloads according to one schema.
 pub(super) enum Encoder {
     Plain(Part),
-    /// `separated`: the key is stored as the message's key, and not before the value.
+    /// A KeyValue schema. If `separated` is set, the key is stored as the message key rather than
+    /// in the payload before the value.
     Pair {
         key: Part,
         value: Part,
@@ -74,7 +77,7 @@ pub(super) enum Encoder {
     },
 }
 
-/// Encodes a value that is not a pair.
+/// Encodes a single value: a whole payload, or one side of a KeyValue pair.
 pub(super) enum Part {
     Avro(Avro),
     Other(fn(&str) -> Result<Vec<u8>, String>),
@@ -83,7 +86,7 @@ pub(super) enum Part {
 /// An encoded message.
 pub(super) struct Encoded {
     pub(super) payload: Bytes,
-    /// The key of a separated pair.
+    /// The encoded key, for a KeyValue schema with SEPARATED encoding.
     pub(super) key: Option<Vec<u8>>,
 }
 
@@ -112,7 +115,8 @@ impl Encoder {
         })
     }
 
-    /// Encodes a payload. A pair also takes the message's key, as its first half.
+    /// Encodes a payload. With a KeyValue schema, the message key in `text` is taken as the pair's
+    /// key.
     pub(super) fn encode(
         &self,
         text: &mut Option<String>,
@@ -200,7 +204,7 @@ fn parsed<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
         .map_err(|error: T::Err| format!("{:.200}", error.to_string()))
 }
 
-/// The JSON text without white space. Numbers and the order of fields stay as they were written.
+/// Removes whitespace from JSON text. Number formatting and field order are preserved.
 fn compact_json(text: &str) -> Result<Vec<u8>, String> {
     serde_json::from_str::<&RawValue>(text).map_err(|error| error.to_string())?;
     let (mut in_string, mut escaped) = (false, false);
@@ -212,7 +216,7 @@ fn compact_json(text: &str) -> Result<Vec<u8>, String> {
     Ok(kept.collect())
 }
 
-/// Seconds since the Unix epoch, and nanoseconds that are never negative.
+/// Encodes a timestamp as seconds since the Unix epoch, followed by non-negative nanoseconds.
 fn instant(time: Timestamp) -> Vec<u8> {
     let (nanos, second) = (time.as_nanosecond(), 1_000_000_000);
     let mut bytes = Vec::new();

@@ -1,4 +1,5 @@
-//! A socket that consumes or reads: deliveries within its credit, and the commands of the client.
+//! The WebSocket consumer and reader: delivers messages within the flow control credit, and handles
+//! the client's commands.
 
 use super::End;
 use super::credit::Credit;
@@ -20,14 +21,17 @@ use tokio::time::{Instant, sleep_until};
 use tungstenite::protocol::frame::coding::CloseCode;
 use vela_client::{Consumer, Error, Message, MessageId};
 
-/// Bytes that a socket's client may keep about unacknowledged messages: timers, ack sets of batches, and the ids of
-/// chunks. Beyond that, or if the broker has no memory for them, the socket is closed.
+/// Maximum bookkeeping memory for a socket's unacknowledged messages: timers, batch ack sets and
+/// chunk ids. The socket is closed if it exceeds this limit, or if the broker has no memory for the
+/// bookkeeping.
 const BOOKKEEPING_MAX: usize = 16 << 20;
-/// They are measured whenever they may have grown by this many bytes.
+/// The bookkeeping memory is measured whenever it may have grown by this many bytes.
 const BOOKKEEPING_STEP: usize = 128 << 10;
-/// What a message may add to them, besides a bit for each message of its batch.
+/// Maximum growth of the bookkeeping memory per message, excluding one bit for each message in its
+/// batch.
 const BOOKKEEPING_EACH: usize = 256;
-/// How often an idle socket checks whether its client has given up an incomplete message.
+/// Interval at which an idle socket checks whether its client has discarded an incomplete chunked
+/// message.
 const INCOMPLETE_CHECK: Duration = Duration::from_secs(1);
 
 pub(super) struct Subscriber {
@@ -37,9 +41,10 @@ pub(super) struct Subscriber {
     credit: Mutex<Credit>,
     /// Notified after each command, which may have returned credit.
     commanded: Notify,
-    /// The possible growth since the last measurement, and the bytes that were measured.
+    /// The possible growth of the bookkeeping memory since the last measurement, and the charge for
+    /// the measured size.
     bookkeeping: Mutex<(usize, Option<vela_limiter::Charge>)>,
-    /// Message ids have to name their topic.
+    /// True if the socket consumes several topics, so that message ids must include their topic.
     pub(super) several_topics: bool,
     pub(super) dead_letters: Option<DeadLetters>,
 }
@@ -47,7 +52,8 @@ pub(super) struct Subscriber {
 enum Command {
     Ack(GivenId),
     NegativeAck(GivenId),
-    /// Any message of a reader but `isEndOfTopic` is one permit.
+    /// Grants permits. For a reader, every client message except `isEndOfTopic` counts as one
+    /// permit.
     Permit(u64),
     IsEndOfTopic,
     Unsubscribe,
@@ -92,7 +98,8 @@ impl Endpoint for Subscriber {
         self.consumer.close().await
     }
 
-    /// Only waits until the acknowledgments have arrived. The topic then sees a lost connection, which may count as a failed delivery.
+    /// Waits for pending acknowledgments to reach the broker, without closing the consumer. The
+    /// topic then sees a lost connection, which may count as a failed delivery.
     async fn abandon(&self) -> vela_client::Result<()> {
         self.consumer.last_message_ids().await.map(drop)
     }
@@ -149,7 +156,8 @@ impl Subscriber {
             self.pass_on(socket, &message).await?;
             let id = message.id();
             self.check_bookkeeping(ack_set_bytes(id))?;
-            // The last message of an entry frees its memory, even if no credit is left to ask for the next.
+            // Release an entry's memory after its last message, even if there is no credit left to
+            // request the next entry.
             if let Some(entry) = entry
                 .as_mut()
                 .filter(|_| id.batch_index.saturating_add(1) >= id.batch_size)
@@ -159,8 +167,8 @@ impl Subscriber {
         }
     }
 
-    /// The next message. `entry` is the one that it is from, and `incomplete` the memory of the chunked messages that
-    /// the client is joining.
+    /// Returns the next message. `entry` tracks the entry that the message comes from, and
+    /// `incomplete` holds the memory charges for chunked messages being reassembled.
     async fn next(
         &self,
         entry: &mut Option<Passed>,
@@ -180,7 +188,7 @@ impl Subscriber {
                         self.check_bookkeeping(2 * bytes)?;
                     }
                 }
-                // This returns when the consumer has ended.
+                // This branch completes when the consumer has been closed.
                 message = self.consumer.receive() => return Ok(message?),
                 () = tokio::time::sleep(INCOMPLETE_CHECK), if !incomplete.is_empty() => {}
             }
@@ -188,7 +196,7 @@ impl Subscriber {
         }
     }
 
-    /// Releases the memory of the chunked messages that the client has completed or given up.
+    /// Releases the memory of chunked messages that the client has completed or discarded.
     fn release_incomplete(&self, charges: &mut Vec<Charge>) {
         if charges.is_empty() {
             return;
@@ -230,7 +238,7 @@ impl Subscriber {
     async fn listen(&self, socket: &Socket) -> Result<Infallible, End> {
         loop {
             let (text, _) = socket.receive().await?;
-            // 1011 is Pulsar's code for a command that it cannot read.
+            // Close with 1011, Pulsar's code for an unparsable command.
             let command = Command::parse(&text, self.is_reader)
                 .map_err(|text| End::Close(CloseCode::Error, text))?;
             drop(text);
@@ -239,7 +247,8 @@ impl Subscriber {
                     let answer = json!({ "endOfTopic": self.consumer.has_reached_end_of_topic() });
                     socket.send(&answer.to_string()).await?;
                 }
-                // The subscription is gone.
+                // Ignore all other commands after `unsubscribe`, because the subscription no longer
+                // exists.
                 _ if self.gate.is_discarding() => {}
                 Command::Ack(id) => self.settle(&id, self.consumer.ack(&id).await)?,
                 Command::NegativeAck(id) => self.settle(&id, self.consumer.nack_id(&id, 0))?,
@@ -253,10 +262,11 @@ impl Subscriber {
         }
     }
 
-    /// Follows an acknowledgment, positive or negative.
+    /// Handles the result of an ack or a negative ack, and returns the message's credit.
     fn settle(&self, given: &GivenId, outcome: Result<(), Error>) -> Result<(), End> {
         match outcome {
-            // A pattern may have lost the message's topic since the delivery.
+            // With a pattern subscription, the message's topic may have been removed from the
+            // consumer since the delivery.
             Err(error @ Error::Config { .. }) => {
                 tracing::debug!(%error, "a WebSocket acknowledges a foreign message")
             }
@@ -266,7 +276,8 @@ impl Subscriber {
         self.check_bookkeeping(ack_set_bytes(given.id))
     }
 
-    /// Follows a message, a chunk or an acknowledgment that may add [`BOOKKEEPING_EACH`] and `more` bytes.
+    /// Accounts for a message, chunk or acknowledgment that may add [`BOOKKEEPING_EACH`] plus
+    /// `more` bytes of bookkeeping. Closes the socket if the limit is exceeded.
     fn check_bookkeeping(&self, more: usize) -> Result<(), End> {
         let mut state = self
             .bookkeeping
@@ -279,7 +290,8 @@ impl Subscriber {
         }
         let bytes = self.consumer.client().bookkeeping_bytes() + self.credit().bytes();
         (*growth, *measured) = (0, None);
-        // The first step is a part of the socket's own charge, so an ordinary consumer goes on in a full broker.
+        // The first `BOOKKEEPING_STEP` bytes are covered by the socket's fixed charge, so an
+        // ordinary consumer keeps working when broker memory is full.
         if let more @ 1.. = bytes.saturating_sub(BOOKKEEPING_STEP) {
             *measured = Some(self.gate.account.reserve(more)?);
         }

@@ -1,4 +1,4 @@
-//! How many more deliveries a socket may be sent.
+//! Flow control for WebSocket consumers: how many more messages may be delivered to a socket.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -6,24 +6,26 @@ use tokio::time::Instant;
 use vela_client::MessageId;
 
 pub(super) enum Credit {
-    /// A consumer: each message takes a place until it is answered or has timed out.
+    /// Push mode: each message occupies a slot in the window until it is acknowledged, negatively
+    /// acknowledged or timed out.
     Push(Window),
-    /// Only `permit` allows deliveries.
+    /// Pull mode: messages are delivered only against `permit` commands.
     Pull { permits: u64 },
-    /// Each text message answers one delivery. The gateway acknowledges.
+    /// Reader: each text message from the client confirms one delivery. The gateway sends the
+    /// actual acknowledgments.
     Reader { unanswered: u64, most: u64 },
 }
 
-/// The messages that a consumer has not answered. They are kept by id and not counted, because a message may be delivered
-/// twice and answered once, or be answered after its timeout.
+/// A consumer's unacknowledged messages. They are tracked by id rather than counted, because a
+/// message may be delivered twice and acknowledged once, or be acknowledged after its timeout.
 pub(super) struct Window {
-    /// With the time of the last delivery, oldest first.
+    /// The message ids with the time of their last delivery, oldest first.
     unanswered: VecDeque<(Key, Instant)>,
     most: usize,
     ack_timeout: Option<Duration>,
 }
 
-/// Ledger, entry and batch index. No two topics have the same ledger.
+/// A message's ledger id, entry id and batch index. Ledger ids are unique across topics.
 type Key = (u64, u64, i32);
 
 fn key_of(id: MessageId) -> Key {
@@ -31,7 +33,7 @@ fn key_of(id: MessageId) -> Key {
 }
 
 impl Window {
-    /// An `ack_timeout` of zero is none.
+    /// Creates a window of `most` messages. An `ack_timeout` of zero disables the timeout.
     pub(super) fn new(most: u32, ack_timeout: Option<Duration>) -> Self {
         Self {
             unanswered: VecDeque::new(),
@@ -53,7 +55,8 @@ impl Window {
 }
 
 impl Credit {
-    /// Whether a delivery may be sent. Those that have timed out end here.
+    /// Returns whether another message may be delivered. First removes the deliveries that have
+    /// timed out.
     pub(super) fn is_left(&mut self, now: Instant) -> bool {
         match self {
             Self::Push(window) => {
@@ -67,7 +70,7 @@ impl Credit {
         }
     }
 
-    /// When credit returns without a word from the client.
+    /// Returns the time at which the next acknowledgment timeout will free credit, if any.
     pub(super) fn next_timeout(&self) -> Option<Instant> {
         match self {
             Self::Push(window) => window.next_timeout(),
@@ -75,7 +78,8 @@ impl Credit {
         }
     }
 
-    /// Takes the credit of a delivery. Messages that are not persistent all have one id, and never come again.
+    /// Consumes the credit for one delivery. Non-persistent messages all have the same id and are
+    /// never redelivered, so each is tracked separately.
     pub(super) fn charge(&mut self, id: MessageId, is_persistent: bool, now: Instant) {
         match self {
             Self::Push(window) => {
@@ -89,14 +93,14 @@ impl Credit {
         }
     }
 
-    /// Follows a consumer's acknowledgment, positive or negative.
+    /// Returns a message's credit after an ack or a negative ack.
     pub(super) fn settle(&mut self, id: MessageId) {
         if let Self::Push(window) = self {
             window.remove(id);
         }
     }
 
-    /// Follows permits, or the answers of a reader.
+    /// Adds credit for a consumer's permits or a reader's confirmations.
     pub(super) fn grant(&mut self, count: u64) {
         match self {
             Self::Push(_) => {}
@@ -105,7 +109,7 @@ impl Credit {
         }
     }
 
-    /// Bytes on the heap.
+    /// Returns the heap memory in use, in bytes.
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Push(window) => window.unanswered.capacity() * size_of::<(Key, Instant)>(),

@@ -1,7 +1,8 @@
-//! Moves a message that was redelivered too often to the dead-letter topic.
+//! Moves messages that were redelivered too often to the dead letter topic.
 //!
-//! The client's own dead-letter policy would keep such messages in memory while their receipts wait behind the gate. Here
-//! one message is moved at a time, over a second connection.
+//! The internal client's own dead letter policy is not used, because it would keep such messages in
+//! memory while their receipts are blocked by flow control. Instead, one message at a time is moved
+//! over a second connection.
 
 use super::{End, options};
 use crate::ApiState;
@@ -22,26 +23,27 @@ use vela_engine::authorization::Resource;
 use vela_engine::name::TopicName;
 
 pub(super) struct DeadLetters {
-    /// `maxRedeliverCount`.
+    /// The `maxRedeliverCount` query parameter.
     pub(super) redeliveries: u32,
-    /// `deadLetterTopic`.
+    /// The `deadLetterTopic` query parameter.
     topic: Option<String>,
     subscription: String,
     gateway: Arc<Gateway>,
     caller: Caller,
-    /// Opened with the first dead letter.
+    /// The connection and producers for dead letters, opened on first use.
     outlet: Mutex<Option<Outlet>>,
 }
 
 struct Outlet {
     link: Link,
-    /// By dead-letter topic: at most one for each topic of the socket.
+    /// Producers by dead letter topic: at most one for each topic that the socket consumes.
     producers: HashMap<String, Producer<Bytes>>,
 }
 
 impl DeadLetters {
-    /// The policy that the parameters ask for, if any. The caller must be allowed to produce to the dead-letter topics
-    /// of `topics`; those of a pattern are not known yet.
+    /// Builds the dead letter policy from the query parameters, if they specify one. The caller
+    /// must be allowed to produce to the dead letter topics of `topics`. The topics of a pattern
+    /// are not yet known, and are not checked here.
     pub(super) async fn of(
         api: &ApiState,
         caller: &Caller,
@@ -99,7 +101,7 @@ impl DeadLetters {
         })
     }
 
-    /// Returns when the dead-letter topic has stored a copy of the message.
+    /// Publishes a copy of the message to the dead letter topic, and waits until it is stored.
     pub(super) async fn store(
         &self,
         message: &Message<Bytes>,

@@ -1,7 +1,8 @@
-//! The messages of a WebSocket (RFC 6455), on top of tungstenite's frame headers.
+//! Reads and writes WebSocket messages (RFC 6455), using tungstenite only for frame headers.
 //!
-//! tungstenite's own reader and writer allocate a message when it is announced, and keep a buffer of the largest message
-//! for as long as the socket lives. Here a message is admitted first, and nothing of it stays.
+//! tungstenite's own reader and writer allocate a message as soon as its header arrives, and keep a
+//! buffer of the largest message for the socket's lifetime. This module reserves memory for a
+//! message first, and keeps no buffer afterwards.
 
 use super::End;
 use crate::gateway::fields::BASE64;
@@ -15,13 +16,14 @@ use tokio::io::{
 use tungstenite::protocol::frame::FrameHeader;
 use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 
-/// The longest header of a frame.
+/// Maximum length of a WebSocket frame header, in bytes.
 const HEADER_MAX: usize = 14;
-/// The longest payload of a control frame.
+/// Maximum payload length of a control frame, in bytes.
 const CONTROL_MAX: usize = 125;
-/// Bytes of a payload that are encoded as base64 at once: a multiple of 3, so that only the last piece is padded.
+/// Number of payload bytes that are base64-encoded at a time. A multiple of 3, so that only the
+/// last piece is padded.
 const BASE64_PIECE: usize = 24 << 10;
-/// For a frame without base64.
+/// An empty `raw` argument, for a frame without a base64 part.
 pub(super) const NOTHING: (&[u8], usize) = (&[], 0);
 
 pub(super) enum Incoming {
@@ -31,7 +33,7 @@ pub(super) enum Incoming {
     Other,
 }
 
-/// A message of which more fragments follow.
+/// A fragmented message whose last fragment has not arrived yet.
 struct Unfinished {
     is_text: bool,
     bytes: Vec<u8>,
@@ -41,7 +43,7 @@ struct Unfinished {
 pub(super) struct Reader<R> {
     stream: BufReader<R>,
     account: Arc<Account>,
-    /// `webSocketMaxTextFrameSize`.
+    /// Maximum message size in bytes (`webSocketMaxTextFrameSize`).
     most: usize,
     unfinished: Option<Unfinished>,
 }
@@ -61,7 +63,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Reads one frame. If the future is dropped, only [`drain`](Self::drain) may follow.
+    /// Reads one frame. Not cancel-safe: if the future is dropped, only [`drain`](Self::drain) may
+    /// be called afterwards.
     pub(super) async fn next(&mut self) -> Result<Incoming, End> {
         let (header, len) = self.header().await?;
         let Some(mask) = header.mask else {
@@ -88,7 +91,7 @@ impl<R: AsyncRead + Unpin> Reader<R> {
     }
 
     async fn header(&mut self) -> Result<(FrameHeader, usize), End> {
-        // The start of a header that the buffer did not have whole.
+        // Accumulates a header that is split across buffer refills.
         let mut bytes = Vec::new();
         loop {
             let (before, buffered) = (bytes.len(), self.stream.fill_buf().await?);
@@ -140,8 +143,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         let mut message = match (kind, self.unfinished.take()) {
             (Data::Continue, Some(message)) => message,
             (Data::Text | Data::Binary, None) => {
-                // The size of a fragmented message is not known yet. Sockets that held a part and waited for more would
-                // block each other, so it is admitted as the largest.
+                // The size of a fragmented message is not yet known, so reserve the maximum size.
+                // Sockets that held a partial reservation while waiting for more could deadlock.
                 let size = if is_final { len } else { self.most };
                 Unfinished {
                     is_text: kind == Data::Text,
@@ -169,8 +172,8 @@ impl<R: AsyncRead + Unpin> Reader<R> {
         }
     }
 
-    /// Discards the input until the peer closes. Closing with unread bytes would reset the connection, and the peer could
-    /// miss the close frame.
+    /// Discards input until the peer closes. Closing with unread bytes would reset the connection,
+    /// and the peer could miss the close frame.
     pub(super) async fn drain(&mut self) -> io::Result<()> {
         self.unfinished = None;
         tokio::io::copy_buf(&mut self.stream, &mut tokio::io::sink())
@@ -191,7 +194,7 @@ fn unmask(payload: &mut [u8], mask: [u8; 4]) {
     }
 }
 
-/// The answer to a close frame repeats its code.
+/// Builds the reply to a close frame, which echoes the peer's close code.
 fn answer_to_close(payload: &[u8]) -> End {
     let parts = payload.split_first_chunk();
     match parts.map(|(code, reason)| (CloseCode::from(u16::from_be_bytes(*code)), reason)) {
@@ -209,7 +212,7 @@ fn answer_to_close(payload: &[u8]) -> End {
 
 pub(super) struct Writer<W> {
     stream: BufWriter<W>,
-    /// A frame was begun and not completed, so no other can follow.
+    /// True if a frame was only partly written, so that no further frame can be sent.
     torn: bool,
 }
 
@@ -233,7 +236,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.flush().await
     }
 
-    /// Like [`frame`](Self::frame), but its end may stay in the buffer until [`flush`](Self::flush).
+    /// Like [`frame`](Self::frame), but the end of the frame may stay buffered until
+    /// [`flush`](Self::flush).
     pub(super) async fn buffer_frame(
         &mut self,
         opcode: OpCode,
@@ -274,7 +278,7 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         self.stream.flush().await
     }
 
-    /// Writes a close frame with as much of the reason as fits, and ends the output.
+    /// Writes a close frame with as much of the reason as fits, and shuts down the output.
     pub(super) async fn close(&mut self, code: CloseCode, reason: &str) -> io::Result<()> {
         let code = u16::from(code).to_be_bytes();
         let (reason, _) = reason.split_at(reason.floor_char_boundary(CONTROL_MAX - code.len()));

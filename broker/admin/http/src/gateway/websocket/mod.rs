@@ -1,6 +1,8 @@
-//! Pulsar's WebSocket API: a socket is one producer, consumer or reader, and its text messages are JSON.
+//! Pulsar's WebSocket API. Each socket is one producer, consumer or reader, and its text messages
+//! are JSON.
 //!
-//! The producer or consumer is opened before the upgrade is answered, so a refusal is an HTTP status.
+//! The producer or consumer is opened before the upgrade is accepted, so a failure is reported as
+//! an HTTP status.
 
 mod consumer;
 mod credit;
@@ -49,7 +51,8 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// 400 with the right form, for a path that begins like one of the API and matches no route.
+/// Returns 400 with the correct path format, if `path` starts like a WebSocket API path but matches
+/// no route.
 pub(crate) fn misspelled_path(api: &ApiState, path: &str) -> Option<Response> {
     let form = match path.split('/').take(4).collect::<Vec<_>>()[..] {
         ["", "ws", "v2", kind @ ("producer" | "reader")] => format!("/ws/v2/{kind}/{TOPIC}"),
@@ -61,7 +64,7 @@ pub(crate) fn misspelled_path(api: &ApiState, path: &str) -> Option<Response> {
     api.settings().web_socket_service_enabled.then(refusal)
 }
 
-/// The topic of a socket's path.
+/// The topic named in a WebSocket request's path.
 struct SocketTarget(TopicTarget);
 
 impl FromRequestParts<ApiState> for SocketTarget {
@@ -78,7 +81,7 @@ impl FromRequestParts<ApiState> for SocketTarget {
     }
 }
 
-/// Why a socket ends.
+/// The reason why a WebSocket is closed.
 enum End {
     /// The connection has failed.
     Lost(io::Error),

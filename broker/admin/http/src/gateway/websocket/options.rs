@@ -1,4 +1,4 @@
-//! The query parameters of a socket. A value that a parameter cannot have is refused with 400.
+//! Parses the query parameters of a WebSocket request. An invalid value is rejected with 400.
 
 use crate::params::Params;
 use crate::response::{self, ApiError};
@@ -21,7 +21,8 @@ pub(super) fn millis(params: &Params, name: &str) -> Result<Option<Duration>, Ap
     Ok(number::<u32>(params, name)?.map(|millis| Duration::from_millis(millis.into())))
 }
 
-/// The value that the parameter names; the first one if it is absent.
+/// Returns the entry of `values` that the parameter selects, or the first entry if the parameter is
+/// absent.
 pub(super) fn choice<T: Clone>(
     params: &Params,
     name: &str,

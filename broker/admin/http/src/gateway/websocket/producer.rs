@@ -1,4 +1,4 @@
-//! A socket that publishes. Each message gets one answer, and answers keep the order of the messages.
+//! The WebSocket producer. Each message gets one response, and responses are sent in message order.
 
 use super::socket::{Endpoint, Socket, Upgrade};
 use super::wire::{self, COMPRESSIONS};
@@ -22,12 +22,14 @@ use vela_client::{
 use vela_limiter::{MemoryLimit, Reservation};
 use vela_proto::EncryptionKeys;
 
-/// Messages of one socket that wait for their answers. At the bound the socket is not read.
+/// Maximum number of messages per socket that are awaiting a response. At the limit, the socket is
+/// no longer read.
 const PENDING_MAX: usize = 1000;
-/// The same in bytes of their text. A larger message waits alone.
+/// Maximum total text size of a socket's messages that are awaiting a response. A larger message is
+/// sent alone.
 const PENDING_BYTES: u64 = 2 << 20;
 
-/// Pulsar's numbers in the `result` of a message that was not stored.
+/// Pulsar's error codes in the `result` field of a message that was not stored.
 const NOT_JSON: u8 = 3;
 const BAD_FIELD: u8 = 7;
 const SEND_FAILED: u8 = 8;
@@ -73,7 +75,7 @@ fn configure(
     if let Some(name) = params.get("producerName").filter(|name| !name.is_empty()) {
         builder = builder.name(name);
     }
-    // As in the Java client, the first message has the id after this one.
+    // As in the Java client, the first message gets the sequence id `initialSequenceId` + 1.
     if let Some(last @ -1..) = options::number::<i64>(params, "initialSequenceId")? {
         builder = builder.initial_sequence_id(last.saturating_add(1).unsigned_abs());
     }
@@ -95,12 +97,12 @@ fn configure(
 
 struct Publisher {
     producer: Producer<Bytes>,
-    /// Set if the client encrypts its payloads.
+    /// The encryption keys, if the client encrypts its payloads.
     keys: Option<Vec<EncryptionKeys>>,
     pending_max: usize,
 }
 
-/// A message that has no answer yet.
+/// A published message whose response has not been sent yet.
 struct Pending {
     context: Option<String>,
     outcome: Result<Receipt, Failure>,
@@ -112,7 +114,8 @@ enum Failure {
     Send(Error),
 }
 
-/// A send that goes on if the socket ends before its receipt.
+/// A pending send, which continues in the background if the socket closes before the receipt
+/// arrives.
 struct Receipt(Option<SendFuture>);
 
 impl Drop for Receipt {
@@ -129,11 +132,11 @@ impl Receipt {
     }
 }
 
-/// A message as it was read from its JSON.
+/// A message parsed from the client's JSON.
 struct Parsed {
     message: Outgoing<Bytes>,
     encryption: Option<Encryption>,
-    /// Bytes in memory beyond those of the text.
+    /// Memory overhead in bytes, beyond the size of the JSON text.
     overhead: usize,
 }
 
@@ -193,7 +196,7 @@ impl Publisher {
         Ok(Receipt(Some(send)))
     }
 
-    /// The context of a message, and the message.
+    /// Parses a client message, and returns its `context` field along with the result.
     fn parse(&self, text: String) -> (Option<String>, Result<Parsed, Failure>) {
         let fields =
             Fields::parse(&text).and_then(|mut fields| Ok((fields.text("context")?, fields)));
@@ -257,7 +260,8 @@ impl Publisher {
                 Err(failure) => Err(failure),
             };
             socket.send_buffered(&answer_text(context, &stored)).await?;
-            // Without its permission or its topic the producer can never send again.
+            // Close the socket: a producer that has lost its permission or its topic can never send
+            // again.
             if let Err(Failure::Send(error)) = stored
                 && matches!(
                     status_of(&error),
@@ -269,7 +273,8 @@ impl Publisher {
         }
     }
 
-    /// A producer repeats refused sends until they time out, and the refusal says more than the timeout.
+    /// Replaces a timeout with the last rejection, which is more informative. A producer retries
+    /// rejected sends until they time out.
     fn cause(&self, error: Error) -> Error {
         match error {
             Error::Timeout { .. } => self.producer.last_refusal().unwrap_or(error),
@@ -312,7 +317,7 @@ fn answer_text(context: Option<String>, stored: &Result<MessageId, Failure>) -> 
         |code: u8, text: Value| format!(r#""errorMsg":{text},"result":"send-error:{code}""#);
     let outcome = match stored {
         Ok(id) => {
-            // Base64 needs no escaping.
+            // The id can be inserted into the JSON directly, because base64 needs no escaping.
             let id = wire::id_text(
                 MessageId {
                     batch_size: 0,

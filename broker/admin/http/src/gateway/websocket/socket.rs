@@ -1,4 +1,5 @@
-//! One WebSocket, from the upgrade to the close: what producers, consumers and readers have in common.
+//! The lifecycle of one WebSocket from upgrade to close, shared by producers, consumers and
+//! readers.
 
 use super::End;
 use super::frames::{Incoming, NOTHING, Reader, Writer};
@@ -33,24 +34,24 @@ use tungstenite::protocol::frame::coding::{CloseCode, Control, Data, OpCode};
 use vela_config::Settings;
 use vela_limiter::Kind;
 
-/// How long the close frame and the peer's answer may take.
+/// Timeout for sending the close frame and receiving the peer's reply.
 const LINGER: Duration = Duration::from_secs(2);
-/// Bytes that a socket is charged for its buffers, its tasks and its client.
+/// Fixed memory charge per socket, for its buffers, tasks and internal client.
 const SOCKET_BYTES: u64 = 96 << 10;
 
-/// A producer, consumer or reader behind a socket.
+/// The producer, consumer or reader that a WebSocket is connected to.
 pub(super) trait Endpoint: Send + Sync + 'static {
-    /// Passes messages until the socket has to end.
+    /// Relays messages until the socket has to be closed, and returns the reason.
     fn run(&self, socket: &Socket) -> impl Future<Output = End> + Send;
-    /// Completes sends and acknowledgments, and leaves the topic.
+    /// Completes pending sends and acknowledgments, and closes the producer or consumer.
     fn close(&self) -> impl Future<Output = vela_client::Result<()>> + Send;
-    /// The same when the socket has failed.
+    /// Called instead of `close` when the WebSocket connection has failed.
     fn abandon(&self) -> impl Future<Output = vela_client::Result<()>> + Send {
         self.close()
     }
 }
 
-/// A valid request for a WebSocket, with its place among the sockets.
+/// A validated WebSocket upgrade request, with its connection permits and memory charge.
 pub(super) struct Upgrade {
     pub(super) caller: Caller,
     accept: String,
@@ -159,9 +160,9 @@ impl Upgrade {
 pub(super) struct Socket {
     reader: Mutex<Reader<ReadHalf<TokioIo<Upgraded>>>>,
     writer: Mutex<Writer<WriteHalf<TokioIo<Upgraded>>>>,
-    /// The last ping that came during a write. Earlier ones need no answer (RFC 6455, 5.5.3).
+    /// The last ping received during a write. Earlier pings need no pong (RFC 6455, 5.5.3).
     deferred_ping: watch::Sender<Vec<u8>>,
-    /// The memory of what the client sends.
+    /// The memory account for messages that the client sends.
     pub(super) account: Arc<Account>,
     opened: Instant,
     /// Milliseconds from `opened` to the last frame in either direction.
@@ -182,7 +183,7 @@ impl Socket {
         }
     }
 
-    /// The next text message. Pings are answered meanwhile.
+    /// Returns the next text message, responding to pings in the meantime.
     pub(super) async fn receive(&self) -> Result<(String, Charge), End> {
         let mut reader = self.reader.lock().await;
         loop {
@@ -190,13 +191,15 @@ impl Socket {
             self.touch();
             match incoming {
                 Incoming::Text(text, charge) => return Ok((text, charge)),
-                // A write may wait for minutes, and the acknowledgments after the ping must not.
+                // Defer the pong: a write may block for minutes, and acknowledgments that follow
+                // the ping must not wait for it.
                 Incoming::Ping(data) if self.writer.try_lock().is_err() => {
                     self.deferred_ping.send_replace(data);
                     tokio::task::coop::consume_budget().await;
                 }
                 Incoming::Ping(data) => self.pong(&data).await?,
-                // Buffered frames are read without the runtime, so other tasks would not get their turn.
+                // Reading buffered frames never yields to the runtime, so yield explicitly to avoid
+                // starving other tasks.
                 Incoming::Other => tokio::task::coop::consume_budget().await,
             }
         }
@@ -220,8 +223,8 @@ impl Socket {
         self.send_with_base64(text, NOTHING, "").await
     }
 
-    /// Like [`send`](Self::send), so that several messages share a write. The caller must do all its further waiting
-    /// through [`flush_unless_ready`](Self::flush_unless_ready).
+    /// Like [`send`](Self::send), but buffered, so that several messages share one write. The
+    /// caller must do all further waiting through [`flush_unless_ready`](Self::flush_unless_ready).
     pub(super) async fn send_buffered(&self, text: &str) -> Result<(), End> {
         let mut writer = self.writer.lock().await;
         writer
@@ -231,7 +234,7 @@ impl Socket {
         Ok(())
     }
 
-    /// Awaits `next`. If that has to wait, the buffered messages are written first.
+    /// Awaits `next`. If `next` is not immediately ready, first flushes the buffered messages.
     pub(super) async fn flush_unless_ready<T>(
         &self,
         next: impl Future<Output = T>,
@@ -244,7 +247,8 @@ impl Socket {
         Ok(next.await)
     }
 
-    /// Sends the text `before`, `raw` as base64, and `after` as one message, without a copy of the whole.
+    /// Sends one message consisting of `before`, `raw` as base64, and `after`, without building the
+    /// whole message in memory.
     pub(super) async fn send_with_base64(
         &self,
         before: &str,
@@ -304,7 +308,8 @@ impl Socket {
             never = keep_alive(&link) => match never {},
             end = endpoint.run(&self) => end,
         };
-        // Before the close frame, so that a client that reconnects at once finds its name and subscription free.
+        // Close the producer or consumer before sending the close frame, so that a client that
+        // reconnects immediately finds its name and subscription free.
         link.gate.discard();
         let closed = match end {
             End::Close(..) => timeout(CLOSE_TIMEOUT, endpoint.close()).await,
@@ -341,7 +346,8 @@ impl Socket {
         };
         loop {
             sleep(Duration::from_secs(seconds)).await;
-            // Only the pong counts as traffic, so that a peer that is gone becomes idle.
+            // Sending a ping does not count as activity, only the pong does. A dead peer therefore
+            // hits the idle timeout.
             let mut writer = self.writer.lock().await;
             if let Err(error) = writer
                 .frame(OpCode::Control(Control::Ping), b"PING", NOTHING, &[])
@@ -353,19 +359,20 @@ impl Socket {
     }
 }
 
-/// Returns when the credentials have expired. A WebSocket has no way to present new ones.
+/// Waits until the client's credentials have expired. A WebSocket has no way to present new
+/// credentials.
 async fn expired(expiry: Option<Expiry>, settings: &Settings) {
     let interval = settings.authentication_refresh_check_seconds * 1000;
     let Some(Expiry(at)) = expiry.filter(|_| interval > 0) else {
         return pending().await;
     };
-    // In steps, because the wall clock may jump.
+    // Sleep in steps, because the wall clock may jump.
     while let Some(left @ 1..) = at.checked_sub(wall_ms()) {
         sleep(Duration::from_millis(left.min(interval))).await;
     }
 }
 
-/// Speaks to the core while the gate holds its input back.
+/// Sends keep-alives to the core while flow control blocks the connection's input.
 async fn keep_alive(link: &Link) -> Infallible {
     loop {
         link.gate.stalled.notified().await;

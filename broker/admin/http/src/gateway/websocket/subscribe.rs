@@ -1,4 +1,4 @@
-//! Opens the consumer or reader that the path and the parameters of a socket describe.
+//! Opens the consumer or reader described by a WebSocket request's path and query parameters.
 
 use super::consumer::Subscriber;
 use super::credit::{Credit, Window};
@@ -21,14 +21,14 @@ use vela_client::{
     StartPosition, SubscriptionType,
 };
 
-/// The default and the bound of `receiverQueueSize`: deliveries of a socket without an acknowledgment. At the bound
-/// nothing more is delivered.
+/// Default and maximum of `receiverQueueSize`, the number of unacknowledged deliveries per socket.
+/// At the limit, delivery pauses.
 const WINDOW_MAX: u32 = 1000;
-/// How long an upgrade waits for its first permits to reach a non-persistent topic.
+/// Time that an upgrade waits for the consumer's first permits to reach a non-persistent topic.
 const PERMITS_WAIT: Duration = Duration::from_millis(500);
 const ACK_TIMEOUT: &str = "ackTimeoutMillis";
 
-/// What a socket consumes.
+/// The topics that a WebSocket consumes: one topic, a list or a pattern.
 enum Source<'a> {
     Topic(&'a str),
     Topics(Vec<&'a str>),
@@ -79,7 +79,7 @@ pub(super) async fn reader(
     let start = match params.get("messageId").unwrap_or_default() {
         "" | "latest" => StartPosition::Latest,
         "earliest" => StartPosition::Earliest,
-        // An id has no spaces, so they stand for a `+` that was not encoded.
+        // A base64 id contains no spaces, so any space is a `+` that was not URL-encoded.
         text => {
             let given =
                 GivenId::parse(&text.replace(' ', "+")).map_err(|text| response::invalid(&text))?;
@@ -107,7 +107,8 @@ pub(super) async fn reader(
     Ok(upgrade.accept(&api, link, endpoint))
 }
 
-/// A connection, a builder with the parameters that consumers and readers share, and the size of the window.
+/// Returns a connection to a core, a consumer builder with the parameters common to consumers and
+/// readers, and the window size.
 fn connect(
     api: &ApiState,
     upgrade: &Upgrade,
@@ -139,15 +140,17 @@ fn connect(
 }
 
 async fn open(builder: ConsumerBuilder<Bytes>) -> Result<Consumer<Bytes>, ApiError> {
-    // Otherwise an entry of the first partition would wait at the gate, and the answers for the others behind it.
+    // Start paused. Otherwise an entry from the first partition would be blocked by flow control,
+    // and the subscribe responses for the other partitions would be stuck behind it.
     let consumer = builder
         .start_paused(true)
         .build()
         .await
         .map_err(|error| refusal(&error))?;
     consumer.resume();
-    // A non-persistent topic drops what is published before it has the permits, so the upgrade waits for the answer to
-    // a request that follows them. If that answer is held up behind entries, the permits have arrived as well.
+    // A non-persistent topic drops messages published before it has the consumer's permits. Send a
+    // request after the permits and wait for its response. If that response is stuck behind
+    // entries, the permits have arrived too.
     if let Some(topic) = consumer
         .topics()
         .iter()

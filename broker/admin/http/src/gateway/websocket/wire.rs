@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use vela_client::{AsMessageId, CompressionType, Encryption, MessageId, ReceivedMessage};
 use vela_proto::{EncryptionKeys, KeyValue, MessageIdData};
 
-/// Most messages of a batch that a client takes. An id that names a larger batch is none.
+/// Maximum batch size that the client accepts. A message id with a larger batch size is invalid.
 const BATCH_MAX: i32 = 1 << 20;
 
 pub(super) const COMPRESSIONS: [(&str, CompressionType); 5] = [
@@ -21,7 +21,8 @@ pub(super) const COMPRESSIONS: [(&str, CompressionType); 5] = [
     ("SNAPPY", CompressionType::Snappy),
 ];
 
-/// What the ids of a socket on several topics have after the fields of `MessageIdData`. Other readers skip it.
+/// Extra protobuf field after `MessageIdData` that carries the topic name, for sockets that consume
+/// several topics. Other parsers skip this field.
 #[derive(prost::Message)]
 struct IdExtension {
     #[prost(string, optional, tag = "1000")]
@@ -58,7 +59,7 @@ impl GivenId {
     }
 }
 
-/// The text of an id. As in Pulsar, the batch size is written even if it is 0.
+/// Encodes a message id as base64. As in Pulsar, the batch size is written even if it is 0.
 pub(super) fn id_text(id: MessageId, topic: Option<&str>) -> String {
     let mut bytes = MessageIdData {
         batch_size: Some(id.batch_size),
@@ -74,7 +75,8 @@ pub(super) fn id_text(id: MessageId, topic: Option<&str>) -> String {
     BASE64.encode(bytes)
 }
 
-/// ISO 8601 in UTC. Producers choose their times, so one beyond the year 9999 has to be expected.
+/// Formats a timestamp as ISO 8601 in UTC. Producers set their own timestamps, so times beyond the
+/// year 9999 are clamped.
 fn time_text(millis: u64) -> String {
     let time = i64::try_from(millis)
         .ok()
@@ -89,7 +91,8 @@ fn object(pairs: &[KeyValue]) -> Value {
         .collect()
 }
 
-/// The text of a delivery up to its payload, which follows as base64 before [`DELIVERY_END`].
+/// Returns the JSON text of a delivery up to its payload. The base64 payload and [`DELIVERY_END`]
+/// follow.
 pub(super) fn delivery_start(message: &ReceivedMessage, name_topic: bool) -> String {
     let topic = name_topic.then_some(&*message.topic);
     let mut fields = Map::new();
@@ -139,7 +142,8 @@ fn encryption_context(encryption: &Encryption) -> Value {
     })
 }
 
-/// The parameter `encryptionKeys`: base64 of `{"NAME":{"keyValue":BASE64,"metadata":{...}}}`.
+/// Parses the `encryptionKeys` parameter, which is base64 of
+/// `{"NAME":{"keyValue":BASE64,"metadata":{...}}}`.
 pub(super) fn encryption_keys(text: &str) -> Result<Vec<EncryptionKeys>, String> {
     let json = BASE64.decode(text.replace(' ', "+")).ok();
     let keys = json

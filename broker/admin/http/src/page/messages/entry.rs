@@ -1,5 +1,6 @@
-//! Takes a stored entry apart into its messages. The broker stores what producers send without looking inside, so any
-//! part may be malformed. Such a part is listed with its problem.
+//! Unpacks a stored entry into its messages. The broker stores what producers send without
+//! validating it, so any part may be malformed. A malformed part is listed with a description of
+//! the problem.
 
 use super::query::Query;
 use crate::pool::Lease;
@@ -20,23 +21,24 @@ use vela_log::Position;
 use vela_proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
 use vela_selector::{Budget, Selector};
 
-/// Largest payload that is decompressed. A larger one is listed as it is stored.
+/// Maximum payload size that is decompressed. A larger payload is listed as stored.
 const UNPACKED_MAX: usize = 16 << 20;
-/// Memory for one field of a message's metadata, such as some 2,500 short properties. The rest is neither shown nor searched.
+/// Memory limit for one field of a message's metadata, enough for about 2,500 short properties. The
+/// rest is neither shown nor searched.
 const FIELD_BYTES: usize = 512 << 10;
 const ABRIDGED: &str = "the properties or the key are too large, and are not shown in full";
 
-/// The bytes of an entry, or why they cannot be read.
+/// The bytes of an entry, or the reason why the entry cannot be read.
 pub(super) type Stored = Result<Bytes, String>;
 
-/// An entry whose payload is decompressed, if that is possible.
+/// A parsed entry, with its payload decompressed where possible.
 #[derive(Default)]
 pub(super) struct Unpacked<'a> {
     metadata: MessageMetadata,
     payload: Cow<'a, [u8]>,
-    /// The time by which a seek finds the entry, in milliseconds since the Unix epoch.
+    /// The timestamp that a seek by time uses for the entry, in milliseconds since the Unix epoch.
     pub(super) time_ms: Option<u64>,
-    /// Why the payload is not that of whole messages.
+    /// The reason why the payload cannot be split into whole messages, if any.
     problem: Option<String>,
     is_abridged: bool,
     _lease: Option<Lease>,
@@ -81,7 +83,7 @@ impl<'a> Unpacked<'a> {
         })
     }
 
-    /// The number of messages, if the entry is a batch that can be taken apart.
+    /// Returns the number of messages, if the entry is a batch that can be unpacked.
     fn batch(&self) -> Option<i32> {
         let count = self.metadata.num_messages_in_batch;
         count.filter(|count| *count > 0 && self.problem.is_none())
@@ -108,7 +110,7 @@ impl<'a> Unpacked<'a> {
         }
     }
 
-    /// The messages that match, each with its index in the batch.
+    /// Returns the messages that match `query`, each with its batch index.
     pub(super) fn matching(&self, query: &Query) -> impl Iterator<Item = (usize, Message<'_>)> {
         let batch = BatchReader::new(&self.payload, self.batch().unwrap_or(0));
         let batch = batch.abridged(FIELD_BYTES).map(|read| match read {
@@ -169,7 +171,8 @@ impl<'a> Unpacked<'a> {
     }
 }
 
-/// The payload as its producer had it, or why it cannot be had.
+/// Returns the payload as the producer's application sent it, or the reason why it cannot be
+/// recovered.
 fn payload<'a>(metadata: &MessageMetadata, stored: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
     if !metadata.encryption_keys.is_empty() {
         return Err("the payload is encrypted".to_owned());
@@ -201,7 +204,8 @@ impl Message<'_> {
             && query.text.as_ref().is_none_or(has_text)
     }
 
-    /// As in dispatch, a message is selected if its entry takes too many steps.
+    /// Returns whether the message matches `selector`. As in dispatch, a message counts as selected
+    /// if its entry exceeds the evaluation budget.
     fn is_selected(&self, selector: &Selector, budget: &mut Budget) -> bool {
         let (own, mut headers) = (&self.metadata, Headers::default());
         headers.properties.extend(
@@ -214,7 +218,8 @@ impl Message<'_> {
         selector.matches(&headers, budget).unwrap_or(true)
     }
 
-    /// A key that was given as bytes is stored in base64. It matches in either form.
+    /// Returns whether the message has the key `wanted`. A binary key is stored in base64, and
+    /// matches in either form.
     fn has_key(&self, wanted: &str) -> bool {
         let is_encoded = self.metadata.partition_key_b64_encoded();
         let key = self.metadata.partition_key.as_ref();

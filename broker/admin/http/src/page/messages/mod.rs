@@ -1,10 +1,13 @@
-//! `POST {topic}/searchMessages`: one page of the stored messages that match a filter. Nothing is acknowledged.
+//! `POST {topic}/searchMessages`: returns one page of the stored messages that match a filter. No
+//! message is acknowledged.
 //!
-//! The partitions of a topic are merged by time. A request works for a bounded time, and answers with the place at
-//! which the next one continues, so the broker keeps nothing between requests. Payloads go out as they were published:
-//! the browser applies the schema, where a malformed payload can harm nobody.
+//! A topic's partitions are merged by time. Each request runs for a bounded time and returns the
+//! position at which the next request continues, so the broker keeps no state between requests.
+//! Payloads are returned as published. The browser applies the schema, where a malformed payload
+//! can do no harm.
 //!
-//! A response also has the `end` of each partition. The page follows a topic by searching on from there.
+//! A response also includes the `end` position of each partition. The web UI tails a topic by
+//! searching from there.
 
 mod entry;
 mod query;
@@ -24,17 +27,19 @@ use serde_json::{Value, json};
 use std::collections::{BinaryHeap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Searches that run at once. Further ones wait, then get 503.
+/// Maximum number of concurrent message searches. Further requests wait, and get 503 on timeout.
 pub(crate) const SEARCHES: usize = 2;
-/// Most partitions that are searched together. A topic with more is searched one partition at a time.
+/// Maximum number of partitions that are searched together. A topic with more must be searched one
+/// partition at a time.
 const PARTITIONS_MAX: usize = 1024;
-/// Most messages in a response. The next request gets the rest.
+/// Maximum number of messages per response. The next request returns the rest.
 const MESSAGES: usize = 50;
-/// The same in bulk.
+/// Maximum number of messages per response for a bulk query.
 const BULK_MESSAGES: usize = 1000;
-/// A response takes no further message once it has this many bytes.
+/// No further message is added to a response once it has reached this many bytes.
 const RESPONSE_BYTES: usize = 1 << 20;
-/// A request reads no further entries after this many milliseconds, and answers with what it has found.
+/// After this many milliseconds, a request stops reading entries and returns the messages found so
+/// far.
 const SEARCH_MS: u64 = 500;
 
 pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody) -> ApiResult {
@@ -73,7 +78,8 @@ pub(super) async fn search(api: ApiState, target: TopicTarget, body: RequestBody
     Ok(([(header::CONTENT_TYPE, response::JSON)], body).into_response())
 }
 
-/// Takes entries from the scans in the order of their times, until the response is full or the time is up.
+/// Merges the entries of the partition scans by time, until the response is full or the time limit
+/// is reached.
 async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<String>, ApiError> {
     let rank = |candidate: &Candidate| match query.oldest_first {
         true => u64::MAX - candidate.time_ms,
@@ -83,7 +89,8 @@ async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<String>, Api
     for (index, scan) in scans.iter_mut().enumerate() {
         heads.extend(scan.peek().await?.map(|head| (rank(&head), index)));
     }
-    // The time begins here, so that every request gets further than the one before.
+    // Start the time limit only now, so that every request makes progress beyond the previous
+    // request.
     let deadline = Instant::now() + Duration::from_millis(SEARCH_MS);
     let mut page = Page {
         most: if query.bulk { BULK_MESSAGES } else { MESSAGES },
@@ -105,10 +112,10 @@ async fn merge(scans: &mut [Scan<'_>], query: &Query) -> Result<Vec<String>, Api
     Ok(page.messages)
 }
 
-/// The messages of a response.
+/// The messages collected for one response.
 #[derive(Default)]
 struct Page {
-    /// As JSON.
+    /// The messages, each serialized as JSON.
     messages: Vec<String>,
     most: usize,
     bytes: usize,
@@ -119,7 +126,8 @@ impl Page {
         self.messages.len() >= self.most || self.bytes >= RESPONSE_BYTES
     }
 
-    /// Adds the matching messages of an entry. Returns false if some are left for the next request.
+    /// Adds an entry's matching messages to the response. Returns false if some messages are left
+    /// for the next request.
     async fn take(
         &mut self,
         scan: &mut Scan<'_>,
@@ -151,7 +159,8 @@ impl Page {
                 found.push_back(text);
                 continue;
             }
-            // A batch can be read only forwards, so newer messages push older ones out.
+            // A batch can only be read forwards, so in a newest-first search, newer messages evict
+            // older ones when the response is full.
             found.push_front(text);
             while let Some(oldest) = found.pop_back_if(|it| self.bytes - it.len() >= RESPONSE_BYTES)
             {

@@ -1,4 +1,4 @@
-//! The body of a search for messages.
+//! Parses the request body of a message search.
 
 use crate::given::Given;
 use crate::response::{self, ApiError};
@@ -6,22 +6,23 @@ use serde_json::{Value, json};
 use vela_log::Position;
 use vela_selector::Selector;
 
-/// Bytes of each payload that a list has. The rest is cut off.
+/// Number of bytes of each payload that are included in a message list. The rest is truncated.
 const PREVIEW_BYTES: usize = 4 << 10;
-/// The same for a message that is asked for by its id, or in bulk.
+/// Number of bytes of each payload that are included for a lookup by id or a bulk query.
 const PAYLOAD_BYTES: usize = 1 << 20;
 
-/// Where the search of one partition continues.
+/// The position at which the search of one partition resumes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     pub(super) position: Position,
-    /// Messages of that entry which earlier responses had.
+    /// Number of messages of that entry that earlier responses have already returned.
     pub(super) taken: usize,
 }
 
 impl Place {
-    /// `ledger:entry:taken`, or `null` for a partition that was searched to its end. It is text, because a ledger's id
-    /// may be too large for a number of JavaScript.
+    /// Formats a resume position as `ledger:entry:taken`, or `null` for a partition that was
+    /// searched to its end. A string is used because a ledger id may be too large for a JavaScript
+    /// number.
     pub(super) fn json(place: Option<Self>) -> Value {
         json!(place.map(|Self { position, taken }| format!("{position}:{taken}")))
     }
@@ -35,7 +36,7 @@ impl Place {
     }
 }
 
-/// `ledger:entry`, with an optional third number.
+/// Parses `ledger:entry`, with an optional third number.
 fn parse_id(text: &str) -> Option<(Position, Option<usize>)> {
     let mut parts = text.splitn(3, ':');
     let mut number = || parts.next()?.parse().ok().filter(|number| *number >= 0);
@@ -47,24 +48,26 @@ fn wrong(field: &str, expected: &str) -> ApiError {
     response::invalid(&format!("{field} must be {expected}"))
 }
 
-/// What a search is for. A message must match every part that is given.
+/// The criteria of a message search. A message must match every criterion that is given.
 #[derive(Debug)]
 pub(super) struct Query {
     pub(super) key: Option<String>,
-    /// The name of a property, and its value if that matters.
+    /// A property name, and optionally the value that the property must have.
     pub(super) property: Option<(String, Option<String>)>,
     pub(super) selector: Option<Selector>,
-    /// Occurs in the payload, as UTF-8.
+    /// Text that must occur in the payload, as UTF-8.
     pub(super) text: Option<String>,
-    /// Publish times in milliseconds since the Unix epoch: the first that matches, and the first that does not.
+    /// The publish time range in milliseconds since the Unix epoch: `from_ms` is inclusive and
+    /// `to_ms` is exclusive.
     pub(super) from_ms: Option<u64>,
     pub(super) to_ms: Option<u64>,
-    /// One entry, and one message of its batch.
+    /// The position of a single entry, optionally with a batch index.
     pub(super) id: Option<(Position, Option<usize>)>,
     pub(super) oldest_first: bool,
-    /// The page reads many whole messages, to follow the topic or to search what it decodes.
+    /// True if the web UI reads many complete messages, to tail the topic or to search decoded
+    /// values.
     pub(super) bulk: bool,
-    /// One place for each partition; `None` begins a search.
+    /// The resume position of each partition. `None` starts a new search.
     pub(super) next: Option<Vec<Option<Place>>>,
 }
 
@@ -122,7 +125,7 @@ impl Query {
         self.from_ms.is_none_or(|from| from <= time_ms) && self.to_ms.is_none_or(|to| time_ms < to)
     }
 
-    /// How much of a payload the response has.
+    /// Returns the maximum number of payload bytes per message in the response.
     pub(super) fn payload_bytes(&self) -> usize {
         match self.id.is_some() || self.bulk {
             true => PAYLOAD_BYTES,

@@ -1,4 +1,4 @@
-//! Goes over the entries of one partition, forwards or backwards.
+//! Scans the entries of one partition for a message search, forwards or backwards.
 
 use super::entry::{Stored, Unpacked};
 use super::query::{Place, Query};
@@ -12,26 +12,28 @@ use vela_engine::admin::{Answer, InternalStats, Request, TopicRequest};
 use vela_engine::name::TopicName;
 use vela_log::Position;
 
-/// Most entries that a search reads at once; fewer if the largest would take over an eighth of the broker.
-/// It examines and drops them before it reads more.
+/// Maximum number of entries that a search reads at once. Reduced if that many maximum-size entries
+/// would use more than an eighth of the broker's memory. The entries are examined and dropped
+/// before more are read.
 const READ_AHEAD: usize = 16;
 
-/// An entry that was examined. Its bytes are not kept, so a search of many partitions needs little memory.
+/// The result of examining an entry. The entry's bytes are not kept, so searching many partitions
+/// needs little memory.
 #[derive(Clone, Copy)]
 pub(super) struct Candidate {
     pub(super) position: Position,
-    /// Milliseconds since the Unix epoch.
+    /// The entry's timestamp, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
-    /// Whether one of its messages matches the query.
+    /// Whether any of the entry's messages matches the query.
     pub(super) matches: bool,
 }
 
-/// The entries that are still to be read: ledgers with ranges of entries, in ascending order. No range is empty.
+/// The entries still to be read, as non-empty entry ranges per ledger, in ascending order.
 #[derive(Debug, Default, PartialEq)]
 struct Spans(VecDeque<(i64, Range<i64>)>);
 
 impl Spans {
-    /// The committed entries of a topic.
+    /// Returns the ranges of all committed entries of a topic.
     fn of(stats: &InternalStats) -> Self {
         let ledgers = stats.ledgers.iter();
         let mut spans = Self(
@@ -61,7 +63,7 @@ impl Spans {
         });
     }
 
-    /// Removes ascending ranges, each with its first and its last entry.
+    /// Removes the given entry ranges, which must be ascending and include both ends.
     fn remove(&mut self, ranges: &[(Position, Position)]) {
         let mut kept = VecDeque::new();
         for (first, last) in ranges {
@@ -104,26 +106,27 @@ fn after(position: Position) -> Position {
     Position::new(position.ledger, position.entry.saturating_add(1))
 }
 
-/// The search of one partition.
+/// The state of a message search in one partition.
 pub(super) struct Scan<'a> {
     api: &'a ApiState,
     query: &'a Query,
     pub(super) name: &'a TopicName,
     unread: Spans,
     examined: VecDeque<Candidate>,
-    /// Entries of the next read. It doubles, because most searches need only a few entries of each partition.
+    /// Number of entries in the next read. Starts small and doubles, because most searches need
+    /// only a few entries per partition.
     window: usize,
     window_max: usize,
-    /// The time of the last entry that had one.
+    /// The timestamp of the last entry that had a timestamp.
     time_ms: u64,
-    /// Messages of the next entry that responses have had.
+    /// Number of messages of the next entry that have already been returned.
     pub(super) taken: usize,
     misses_acks: bool,
-    /// Later entries are at this position or after it.
+    /// A lower bound for the positions of entries that are published later.
     end: Position,
 }
 
-/// Begins or continues the search of each of `names`.
+/// Starts or resumes the search in each partition of `names`.
 pub(super) async fn open<'a>(
     api: &'a ApiState,
     target: &TopicTarget,
@@ -176,7 +179,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Takes all entries of the partition, or the backlog of a subscription. Returns whether that subscription exists.
+    /// Sets the scan range to all entries of the partition, or to a subscription's backlog. Returns
+    /// whether that subscription exists.
     fn cover(&mut self, stats: &InternalStats, subscription: Option<&String>) -> bool {
         let all = Spans::of(stats);
         self.end = all.peek(false).map_or(self.end, after);
@@ -205,7 +209,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Leaves out the entries that the query excludes by id or by time, without reading them.
+    /// Removes from the scan range the entries that the query excludes by id or time, without
+    /// reading them.
     async fn narrow(&mut self) -> Result<(), ApiError> {
         if let Some((position, _)) = self.query.id {
             self.unread.keep_from(position);
@@ -220,7 +225,7 @@ impl<'a> Scan<'a> {
         Ok(())
     }
 
-    /// The first entry that was published at this time or later, as a seek finds it.
+    /// Returns the first entry published at or after `time_ms`, as a seek would find it.
     async fn first_at(&self, time_ms: Option<u64>) -> Result<Option<Position>, ApiError> {
         let Some(time_ms) = time_ms.filter(|_| !self.unread.0.is_empty()) else {
             return Ok(None);
@@ -232,7 +237,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// The next entry; `None` at the end.
+    /// Returns the next entry without advancing, or `None` at the end.
     pub(super) async fn peek(&mut self) -> Result<Option<Candidate>, ApiError> {
         if self.examined.is_empty() {
             self.examine().await?;
@@ -263,18 +268,18 @@ impl<'a> Scan<'a> {
                 time_ms: self.time_ms,
                 matches: entry.is_some_and(|entry| entry.matching(self.query).next().is_some()),
             });
-            // Unpacking a large entry takes time, and all requests share this thread.
+            // Yield, because unpacking a large entry takes time and all requests share this thread.
             tokio::task::yield_now().await;
         }
         Ok(())
     }
 
-    /// For the memory of an entry that is unpacked.
+    /// Returns an empty memory reservation, to be grown when an entry is unpacked.
     pub(super) fn lease(&self) -> Lease {
         self.api.answers.empty(self.api.owner())
     }
 
-    /// `None` if the entry has been removed.
+    /// Reads the entry at `position`. Returns `None` if the entry has been deleted.
     pub(super) async fn read(&self, position: Position) -> Result<Option<Stored>, ApiError> {
         let request = TopicRequest::Entry(position);
         self.stored(self.api.cores.ask(self.name, request).await?)
@@ -289,13 +294,13 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Leaves the entry that [`Self::peek`] has returned.
+    /// Advances past the entry that [`Self::peek`] returned.
     pub(super) fn advance(&mut self) {
         self.examined.pop_front();
         self.taken = 0;
     }
 
-    /// Where the next request continues; `None` at the end.
+    /// Returns the position at which the next request resumes, or `None` at the end.
     pub(super) fn place(&self) -> Option<Place> {
         let examined = self.examined.front().map(|next| next.position);
         let position = examined.or_else(|| self.unread.peek(self.query.oldest_first))?;
@@ -303,7 +308,7 @@ impl<'a> Scan<'a> {
         Some(Place { position, taken })
     }
 
-    /// Where a search for the entries that are not yet stored begins.
+    /// Returns the position from which to search for entries that are published later.
     pub(super) fn end(&self) -> Place {
         Place {
             position: self.end,
@@ -317,7 +322,8 @@ impl<'a> Scan<'a> {
         unread.sum::<u64>() + self.examined.len() as u64
     }
 
-    /// Whether the subscription has more acknowledged ranges than a core lists, so that some of them are searched.
+    /// Returns whether the subscription has more acknowledged ranges than a core reports, so that
+    /// some acknowledged entries are searched too.
     pub(super) fn misses_acks(&self) -> bool {
         self.misses_acks
     }

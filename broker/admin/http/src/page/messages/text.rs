@@ -1,4 +1,4 @@
-//! Finds text in a payload, also where JSON has written it with escapes.
+//! Searches for text in a payload, including text that is JSON-escaped.
 
 pub(super) fn contains(payload: &[u8], text: &str) -> bool {
     let has =
@@ -6,7 +6,7 @@ pub(super) fn contains(payload: &[u8], text: &str) -> bool {
     text.is_empty() || payload.utf8_chunks().any(|chunk| has(chunk.valid()))
 }
 
-/// Replaces the escapes that JSON does not need, `\uXXXX` and `\/`, as the page does when it shows a value.
+/// Decodes JSON's optional escapes, `\uXXXX` and `\/`, as the web UI does when it displays a value.
 fn unescape(mut rest: &str) -> String {
     let mut plain = String::with_capacity(rest.len());
     while let Some((before, escape)) = rest.find('\\').map(|at| rest.split_at(at)) {

@@ -1,4 +1,5 @@
-//! Clients that follow a scalable topic as the official V5 client does, and that check the order of each key.
+//! Test clients that follow a scalable topic's layout as the official V5 client does, and that
+//! verify per-key ordering.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use vela_proto::command_subscribe::SubType;
@@ -9,22 +10,23 @@ use vela_simulator::rng::Rng;
 
 pub(super) const TOPIC: &str = "topic://t/n/s";
 pub(super) const KEYS: usize = 8;
-/// Messages of a key that wait for their receipts at once.
+/// Maximum number of messages per key that are awaiting a receipt.
 const WINDOW: u64 = 3;
 
-/// The hashes that choose the segment and the bucket of a key.
+/// Returns the hashes that select a key's segment and key bucket.
 fn hashes(key: usize) -> (u32, u32) {
     (key as u32 * 8191 + 7, (key as u32 * 3 % KEYS as u32) * 8191)
 }
 
-/// The key and the number of a message.
+/// Returns a message's key and its sequence number within that key.
 fn read(message: &Got) -> (usize, u64) {
     let text = message.text();
     let (key, number) = text.split_once(' ').unwrap();
     (key.parse().unwrap(), number.parse().unwrap())
 }
 
-/// The numbers of a key below `receipted` have receipts, and those up to `sent` are on their way to `segment`.
+/// The send state of one key. Messages numbered below `receipted` have receipts, and those up to
+/// `sent` are in flight to `segment`.
 #[derive(Copy, Clone, Default)]
 pub(super) struct Key {
     pub(super) receipted: u64,
@@ -42,12 +44,12 @@ pub(super) struct Producer {
     client: Client,
     pub(super) keys: [Key; KEYS],
     pub(super) active: Vec<proto::SegmentInfoProto>,
-    /// By segment, whose id is the producer's.
+    /// The state of each segment's producer. The segment id doubles as the producer id.
     opened: BTreeMap<u64, Opened>,
 }
 
 impl Producer {
-    /// Connects. What had no receipt is sent again.
+    /// Connects a new producer. Messages without a receipt will be resent.
     pub(super) fn connect(world: &mut World, mut keys: [Key; KEYS]) -> Self {
         let client = Client::connect(world, 0);
         client.say(world, &say::layout(1, TOPIC));
@@ -65,7 +67,8 @@ impl Producer {
         self.keys.iter().any(|key| key.sent > key.receipted)
     }
 
-    /// Sends the next message of a key, unless earlier ones are still on their way to another segment.
+    /// Sends a key's next message, unless earlier messages of that key are still in flight to
+    /// another segment.
     pub(super) fn send(&mut self, world: &mut World, index: usize) {
         let ((hash, bucket), key) = (hashes(index), &mut self.keys[index]);
         let Some(segment) = self
@@ -167,10 +170,10 @@ impl Producer {
     }
 }
 
-/// What a subscription has processed.
+/// The messages that a subscription has processed.
 #[derive(Default)]
 pub(super) struct Processed {
-    /// The next number of each key.
+    /// The next expected sequence number of each key.
     pub(super) next: [u64; KEYS],
     pub(super) repeated: u64,
 }
@@ -190,11 +193,12 @@ impl Processed {
     }
 }
 
-/// A stream consumer. It processes its messages some time after they have arrived.
+/// A stream consumer that processes its messages some time after they arrive.
 pub(super) struct Member {
     client: Client,
     assigned: Vec<proto::ScalableAssignedSegment>,
-    /// By consumer id, which is that of its SUBSCRIBE too.
+    /// The assigned segment of each consumer, by consumer id. That id is also the request id of the
+    /// consumer's SUBSCRIBE.
     consumers: BTreeMap<u64, proto::ScalableAssignedSegment>,
     open: BTreeSet<u64>,
     queue: VecDeque<Got>,
@@ -263,7 +267,8 @@ impl Member {
         self.follow_assignment(world);
     }
 
-    /// Closes what it has lost when all of that is acknowledged, and then opens what it has gained.
+    /// Closes the consumers of unassigned segments once their messages are acknowledged, then opens
+    /// consumers for newly assigned segments.
     fn follow_assignment(&mut self, world: &mut World) {
         for id in self.open.clone() {
             if !self.assigned.contains(&self.consumers[&id])

@@ -1,4 +1,4 @@
-//! Every admin call of several steps, stopped after each step.
+//! Tests that interrupt every multi-step admin call after each of its steps.
 
 mod application;
 mod rig;
@@ -19,7 +19,7 @@ const WITH_GRANTS: &str =
 const GROW: Call = ("POST", "persistent/t/n/p/partitions", "4");
 const DELETE: Call = ("DELETE", "persistent/t/n/p/partitions", "");
 
-/// Calls that happen wholly or not at all.
+/// Admin calls that take effect either completely or not at all.
 const WITH_INTENT: &[Call] = &[
     GROW,
     DELETE,
@@ -37,7 +37,7 @@ const WITH_INTENT: &[Call] = &[
     ("DELETE", "clusters/c", ""),
 ];
 
-/// Calls that change each topic by itself, and that only their caller may repeat.
+/// Admin calls that change each topic independently, and that only the caller may retry.
 const REPEATED: &[Call] = &[
     ("DELETE", "persistent/t/n/p/subscription/s", ""),
     ("POST", "persistent/t/n/p/subscription/s/skip_all", ""),
@@ -97,7 +97,8 @@ const REPEATED: &[Call] = &[
     ),
 ];
 
-/// A partitioned topic `p` and a plain one `x`, each with a schema, a permission, a subscription and a backlog.
+/// Creates a partitioned topic `p` and a non-partitioned topic `x`, each with a schema, a
+/// permission, a subscription and a backlog.
 fn prepare(rig: &mut Rig, seed: u64) {
     rig.reset(seed);
     for (key, value) in [
@@ -127,14 +128,15 @@ fn prepare(rig: &mut Rig, seed: u64) {
     rig.changes = 0;
 }
 
-/// A connected producer that has a receipt; `None` if it was refused.
+/// Connects a producer and publishes a message. Returns the client once it has a receipt, or `None`
+/// if it was rejected.
 fn publish(rig: &mut Rig, topic: &str) -> Option<Client> {
     let world = &mut rig.world;
     let mut client = Client::connect(world, 0);
     let request = client.request();
     client.say(world, &say::producer(topic, 1, request, None));
     if client.settled_kinds(world).is_empty() {
-        // A partition that is being added is refused only after a wait.
+        // A producer on a partition that is being added is rejected only after a delay.
         world.pass(3000, 500);
     }
     if client.settled_kinds(world) == [Type::Error] {
@@ -145,12 +147,12 @@ fn publish(rig: &mut Rig, topic: &str) -> Option<Client> {
     Some(client)
 }
 
-/// All metadata, topics and subscriptions.
+/// Returns a comparable dump of all metadata, topics and subscriptions.
 fn state(rig: &mut Rig) -> BTreeSet<String> {
     let (world, mut state) = (&mut rig.world, BTreeSet::new());
     for (key, (value, _)) in world.versioned_metadata() {
         if vela_metadata::Table::Schema.has(key) {
-            // The value has the time of day.
+            // Omit a schema's value, because it contains a wall-clock timestamp.
             state.insert(key.clone());
         } else if !vela_metadata::Table::Ledgers.has(key) {
             state.insert(format!("{key} {value:?}"));
@@ -175,7 +177,7 @@ fn state(rig: &mut Rig) -> BTreeSet<String> {
     state
 }
 
-/// The states before and after a call that nothing disturbs.
+/// Returns the states before and after an uninterrupted call.
 fn ends(rig: &mut Rig, call: Call) -> [BTreeSet<String>; 2] {
     prepare(rig, 0);
     let before = state(rig);
@@ -184,7 +186,8 @@ fn ends(rig: &mut Rig, call: Call) -> [BTreeSet<String>; 2] {
     [before, state(rig)]
 }
 
-/// Runs `call` up to its first step, then anew up to its second, and so on. `then` also gets a text that says where.
+/// Runs `call` up to its first step, then from scratch up to its second step, and so on. Calls
+/// `then` after each run, with a description of where the call stopped.
 fn after_each_step(rig: &mut Rig, call: Call, mut then: impl FnMut(&mut Rig, &str)) {
     for seed in seeds(1) {
         for steps in 1.. {
@@ -202,7 +205,8 @@ fn after_each_step(rig: &mut Rig, call: Call, mut then: impl FnMut(&mut Rig, &st
     }
 }
 
-/// The first step stores the intent, so from then on the call must come to its end.
+/// Asserts that every call completes despite `fault`. A call's first step stores the operation
+/// (intent), so from then on the call must finish.
 fn assert_completed_after(fault: fn(&mut Rig)) {
     let rig = &mut Rig::new();
     for &call in WITH_INTENT {
@@ -310,7 +314,8 @@ fn a_deletion_that_finds_a_client_after_all_deletes_no_partition() {
     prepare(rig, 0);
     drop(rig.begin(DELETE));
     rig.run(1);
-    // The client comes between the first check and the intent.
+    // Simulate a client that connects between the first check and the storing of the operation
+    // (intent).
     let key = "intent/t/n/p/";
     let intent = rig.world.metadata(key).unwrap();
     rig.world.delete_metadata(key);
@@ -370,7 +375,7 @@ fn is_listed(method: &str, route: &str) -> bool {
     })
 }
 
-/// A path of a route that names what `prepare` makes.
+/// Fills a route's parameters with the names of the resources that `prepare` creates.
 fn example(route: &str) -> String {
     let parts = route.split('/').map(|part| match part {
         "{tenant}" => "t",
@@ -398,7 +403,7 @@ fn every_route_that_makes_several_changes_is_listed() {
         let Some(route) = route.strip_prefix("/admin/v2/") else {
             continue;
         };
-        // Non-persistent topics have the same handlers.
+        // Skip non-persistent routes, which use the same handlers as persistent ones.
         if method == "GET" || route.starts_with("non-persistent/") || is_listed(method, route) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! The real router over a simulated broker, one step at a time.
+//! A test harness that runs the real HTTP router against a simulated broker, one step at a time.
 
 use super::super::NoDialer;
 use crate::{ApiState, Broker, Configuration, Dialer, Sample, Topology, router};
@@ -24,7 +24,7 @@ use vela_simulator::{Step, World, WorldConfig};
 const CORES: CoreId = 2;
 const SHARDS: u32 = 4;
 
-/// A method, a path below `/admin/v2/`, and a body.
+/// An admin call: the HTTP method, the path below `/admin/v2/`, and the body.
 pub(super) type Call<'a> = (&'a str, &'a str, &'a str);
 
 enum Sent {
@@ -32,7 +32,7 @@ enum Sent {
     Core(CoreId, Responder, Box<Request>),
 }
 
-/// A broker that only queues what it is asked.
+/// A fake broker that only queues the requests that it receives.
 struct Mailbox {
     settings: Arc<Settings>,
     sent: Mutex<VecDeque<Sent>>,
@@ -96,7 +96,8 @@ impl Broker for Mailbox {
 
 pub(super) struct Rig {
     pub(super) world: World,
-    /// Requests of the HTTP server that have changed a key, or may have changed a topic.
+    /// Number of requests from the HTTP server that changed a metadata key, or may have changed a
+    /// topic.
     pub(super) changes: usize,
     runtime: Runtime,
     mailbox: Arc<Mailbox>,
@@ -119,7 +120,8 @@ impl Rig {
         let settings = Arc::new(Settings {
             force_delete_namespace_allowed: true,
             force_delete_tenant_allowed: true,
-            // The HTTP server has the real clock, which must decide nothing.
+            // Disable time-based scaling: the HTTP server uses the real clock, which must not
+            // affect the test.
             scalable_topic_auto_scale_enabled: false,
             scalable_topic_auto_scale_interval_seconds: 0,
             ..Settings::default()
@@ -145,13 +147,13 @@ impl Rig {
         }
     }
 
-    /// Begins again with an empty broker.
+    /// Resets the harness to an empty broker.
     pub(super) fn reset(&mut self, seed: u64) {
         self.kill_server();
         (self.world, self.rng) = (world(), Rng::new(seed));
     }
 
-    /// Sends a request. Its task returns the status and the body.
+    /// Sends an HTTP request. The returned task yields the status and the body.
     pub(super) fn begin(&self, (method, path, body): Call<'_>) -> JoinHandle<(u16, String)> {
         let request = axum::http::Request::builder()
             .method(method)
@@ -169,14 +171,15 @@ impl Rig {
         })
     }
 
-    /// Begins what a server does when it starts, or when a broker has left.
+    /// Starts the recovery of interrupted operations, which a server runs at startup or when a
+    /// broker has left.
     pub(super) fn begin_recovery(&self) -> JoinHandle<bool> {
         let api = self.api.clone();
         self.runtime
             .spawn(async move { vela_control::intents::complete_all(&api, false).await })
     }
 
-    /// Begins the periodic check of a scalable topic.
+    /// Starts the scaling controller's periodic check of a scalable topic.
     pub(super) fn begin_check(&self, path: &'static str) -> JoinHandle<bool> {
         let api = self.api.clone();
         self.runtime.spawn(async move {
@@ -210,14 +213,15 @@ impl Rig {
         assert!(status < 300, "{call:?}: {status} {body}");
     }
 
-    /// The requests under way fail, as when the owner of a shard is cut off.
+    /// Drops all in-flight requests, as when a shard's owner becomes unreachable.
     pub(super) fn lose_requests(&mut self) {
         self.run_tasks();
         self.mailbox.sent.lock().unwrap().clear();
         self.asked.clear();
     }
 
-    /// The server's tasks end and the shards live on, as when the broker dies that a client of a cluster has called.
+    /// Stops the HTTP server's tasks while the shards keep running, as when the broker that handles
+    /// an admin call in a cluster dies.
     pub(super) fn kill_server(&mut self) {
         self.runtime = runtime();
         self.lose_requests();
@@ -229,12 +233,13 @@ impl Rig {
         self.world.crash(|_, _| Kept::Nothing);
     }
 
-    /// Makes at most `steps` steps. Returns whether there were that many.
+    /// Runs at most `steps` steps. Returns whether that many steps were available.
     pub(super) fn run(&mut self, steps: usize) -> bool {
         (0..steps).all(|_| self.step())
     }
 
-    /// Runs until a change has reached the store or a core, or a shard has written. The seed orders the shards.
+    /// Runs until a change reaches the metadata store or a core, or until a shard writes. The seed
+    /// determines the order of the shards.
     fn step(&mut self) -> bool {
         loop {
             self.world.run_except(|step| {
@@ -274,7 +279,7 @@ impl Rig {
         }
     }
 
-    /// A yield lets the tasks run that are ready, and those that they wake.
+    /// Runs the ready tasks, and the tasks that they wake, by yielding to the runtime.
     fn run_tasks(&self) {
         self.runtime.block_on(async {
             for _ in 0..3 {

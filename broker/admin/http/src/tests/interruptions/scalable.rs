@@ -1,4 +1,4 @@
-//! The calls on scalable topics: stopped after each step, and at random under load.
+//! Tests that interrupt admin calls on scalable topics, after each step and at random under load.
 
 use super::application::{KEYS, Member, Processed, Producer};
 use super::rig::{Call, Rig};
@@ -13,7 +13,7 @@ use vela_simulator::rng::{Rng, seeds};
 
 const RECORD: &str = "scalable/t/n/s";
 
-/// Calls that happen wholly or not at all.
+/// Admin calls that take effect either completely or not at all.
 pub(super) const WITH_INTENT: &[Call] = &[
     ("POST", "scalable/t/n/s/split/1", ""),
     ("POST", "scalable/t/n/s/merge/1/2", ""),
@@ -25,7 +25,7 @@ pub(super) const WITH_INTENT: &[Call] = &[
     ("DELETE", "namespaces/t/n?force=true", ""),
 ];
 
-/// Calls that change each segment by itself, and that only their caller may repeat.
+/// Admin calls that change each segment independently, and that only the caller may retry.
 pub(super) const REPEATED: &[Call] = &[
     ("POST", "scalable/t/n/s/subscriptions/s/skip-all", ""),
     (
@@ -35,7 +35,8 @@ pub(super) const REPEATED: &[Call] = &[
     ),
 ];
 
-/// Also a scalable topic `s` with a schema and a subscription, and a message in each of one sealed and two active segments.
+/// Creates the ordinary test topics, plus a scalable topic `s` with a schema, a subscription, and
+/// one message in each of one sealed and two active segments.
 fn prepare(rig: &mut Rig, seed: u64) {
     prepare_ordinary(rig, seed);
     rig.expect_done(("PUT", "scalable/t/n/s", ""));
@@ -75,7 +76,8 @@ fn segments(rig: &mut Rig) -> Vec<String> {
     names
 }
 
-/// All metadata, topics, segments and subscriptions. Records are there without their times and epochs.
+/// Returns a comparable dump of all metadata, topics, segments and subscriptions. Times and epochs
+/// are omitted from scalable topic records.
 fn state(rig: &mut Rig) -> BTreeSet<String> {
     let mut state = ordinary_state(rig);
     state.retain(|line| !line.starts_with("scalable/"));
@@ -112,7 +114,8 @@ fn state(rig: &mut Rig) -> BTreeSet<String> {
     state
 }
 
-/// Stops what `begin` begins after each of its steps. `then` must lead to the state that it leaves when nothing disturbs it.
+/// Interrupts the operation that `begin` starts after each of its steps. Running `then` must lead
+/// to the same state as an uninterrupted run.
 fn assert_completed(what: &str, begin: impl Fn(&mut Rig), then: impl Fn(&mut Rig)) {
     let rig = &mut Rig::new();
     for seed in seeds(1) {
@@ -200,7 +203,8 @@ fn an_active_segment_that_a_restore_has_terminated_gets_a_successor() {
     assert_eq!(record(rig).segment(3).unwrap().parents, [2]);
 }
 
-/// A producer and a stream group on the topic `s`, whose layout an operator changes.
+/// A test run with a producer and a group of stream consumers on topic `s`, while an operator
+/// changes the topic's layout.
 struct Run {
     rig: Rig,
     rng: Rng,
@@ -260,7 +264,8 @@ impl Run {
             .collect();
     }
 
-    /// Splits or merges under load. With `kills`, the broker may crash at any step of that.
+    /// Splits or merges segments under load. With `kills`, the broker may crash at any step of the
+    /// change.
     fn change(&mut self, kills: bool) {
         let before = record(&self.rig);
         let active = Vec::from_iter(before.active().iter().map(|it| it.id));
@@ -305,7 +310,7 @@ impl Run {
         panic!("the group stands still at {:?}", self.processed.next);
     }
 
-    /// Reads the absent subscription, segment by segment.
+    /// Reads the subscription that had no consumers during the run, segment by segment.
     fn read_absent(&mut self) -> Processed {
         let (name, mut processed) = (TopicName::parse("t/n/s").unwrap(), Processed::default());
         let (topics, world) = (record(&self.rig).topics(&name), &mut self.rig.world);
@@ -323,7 +328,8 @@ impl Run {
     }
 }
 
-/// With an absent subscription all sealed segments stay until the end. Without one they are deleted meanwhile.
+/// Changes the layout repeatedly under load. A subscription without consumers keeps all sealed
+/// segments until the end. Without such a subscription, sealed segments are deleted during the run.
 fn change_under_load(seed: u64, changes: u32, kills: bool, has_absent_subscription: bool) {
     let mut run = Run::new(seed, has_absent_subscription);
     for round in 0..changes {
@@ -349,7 +355,8 @@ fn change_under_load(seed: u64, changes: u32, kills: bool, has_absent_subscripti
         );
         assert!(kills || (processed.next, processed.repeated) == (receipted, 0));
     }
-    // What was stored without a receipt, and the last acknowledgments.
+    // Let the consumers process the messages that were stored without a receipt, and send their
+    // last acknowledgments.
     for _ in 0..1000 {
         (0..20).for_each(|_| run.step(0));
         run.rig.check("t/n/s");
