@@ -24,11 +24,11 @@ pub use self::shard_set::ShardSet;
 pub use self::write_budget::WriteBudget;
 pub use self::write_window::WriteWindow;
 
-/// A shard between two cores.
+/// A shard that is being moved from one core to another.
 pub struct MovingShard<W, M = ()> {
-    /// The engine's part.
+    /// The shard's engine state, such as its topics.
     pub parts: ShardParts,
-    /// The shard's log; `None` if the start could not open it.
+    /// The shard's log; `None` if the log could not be opened at startup.
     pub log: Option<ShardIo<W, M>>,
 }
 
@@ -42,7 +42,7 @@ pub struct Driver<W, T, M = ()> {
 }
 
 impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
-    /// A driver over `logs` that reaches the metadata store through `transport`.
+    /// Creates a driver for `logs` that reaches the metadata store through `transport`.
     pub fn new(logs: Logs<W, M>, transport: T) -> Self {
         Self {
             logs,
@@ -51,14 +51,16 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
         }
     }
 
-    /// Answers admin requests and starts the storage work that the engine asks for. True if there was storage work.
+    /// Sends admin responses and starts the storage work that the engine has requested. Returns
+    /// `true` if there was storage work.
     pub fn carry_out(&mut self, engine: &mut Engine, now: Now) -> bool {
         let effects = engine.effects();
         for (responder, answer) in effects.admin.drain(..) {
             responder.answer(answer);
         }
         if self.closed {
-            // Sessions that are cut off after the logs were closed still leave effects.
+            // Sessions that are disconnected after the logs were closed still produce effects,
+            // which are discarded here.
             effects.writes.clear();
             effects.reads.clear();
             effects.checkpoints.clear();
@@ -74,19 +76,21 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
             return false;
         }
         let worked = self.logs.carry_out(engine, now) | self.metadata.carry_out(engine, now);
-        // After the shard's last effects, which need its log. Closing it lets the cluster hand the shard over.
+        // Close a released shard's log only now, because the shard's last effects need the log.
+        // Closing the log lets the cluster hand the shard over to another broker.
         while let Some(shard) = engine.effects().released.pop() {
             self.logs.remove(shard).iter_mut().for_each(ShardIo::close);
         }
         worked
     }
 
-    /// Takes out a shard that the engine has detached, and returns it with its new core. To be called after
-    /// [`Driver::carry_out`], because the shard's last effects need its log.
+    /// Removes a shard that the engine has detached, and returns it with its destination core. Call
+    /// this after [`Driver::carry_out`], because the shard's last effects need its log.
     pub fn next_departure(&mut self, engine: &mut Engine) -> Option<(CoreId, MovingShard<W, M>)> {
         let detached = &mut engine.effects().detached;
         if self.closed {
-            // Their logs are closed, and the broker is stopping.
+            // The broker is stopping and the logs of the detached shards are closed, so the shards
+            // are dropped.
             detached.clear();
         }
         let (to, parts) = detached.pop()?;
@@ -94,7 +98,8 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
         Some((to, MovingShard { parts, log }))
     }
 
-    /// Attaches a shard that has arrived from another core. The waker of its log must already mark it ready here.
+    /// Attaches a shard that has arrived from another core. The waker of the shard's log must
+    /// already point to this core's ready set.
     pub fn attach(&mut self, shard: MovingShard<W, M>, engine: &mut Engine, now: Now) {
         if let Some(log) = shard.log {
             self.logs.insert(log);
@@ -102,7 +107,7 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
         engine.attach(shard.parts, now);
     }
 
-    /// Hands the results that have arrived to the engine. True if there were any.
+    /// Passes completed log and metadata results to the engine. Returns `true` if there were any.
     pub fn poll(&mut self, engine: &mut Engine, now: Now) -> bool {
         if self.closed {
             self.metadata.discard_changes();
@@ -111,7 +116,8 @@ impl<W: Wal, T: Transport, M: Meter> Driver<W, T, M> {
         self.metadata.poll(engine, now) | self.logs.poll(engine, now)
     }
 
-    /// Whether no write and no metadata request is in flight. Checkpoints are tracked by the engine.
+    /// Returns whether no write and no metadata request is in flight. Checkpoints are tracked by
+    /// the engine.
     pub fn is_idle(&self) -> bool {
         self.metadata.is_idle() && self.logs.is_idle()
     }

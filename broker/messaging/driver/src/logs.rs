@@ -1,6 +1,8 @@
-//! The logs of one core's shards. A turn touches only the logs that get work or have something to report.
+//! The logs of one core's shards. Each event loop iteration touches only the logs that have new
+//! work or events to report.
 //!
-//! Nothing is queued here: a shard never asks for more than its log takes (writes, reads, two jobs, one checkpoint).
+//! Nothing is queued here: a shard never submits more than its log accepts (a bounded number of
+//! writes and reads, two background jobs, one checkpoint).
 
 use std::mem::take;
 use std::sync::Arc;
@@ -14,19 +16,21 @@ use crate::{Meter, ShardIo, ShardSet};
 /// One core's logs, by shard number.
 pub struct Logs<W, M = ()> {
     slots: Vec<Option<Box<ShardIo<W, M>>>>,
-    /// Logs to poll.
+    /// The shards whose logs need to be polled.
     ready: Arc<ShardSet>,
     /// Logs whose meter may have changed since [`Logs::changed_meters`].
     measured: ShardSet,
-    /// Writes for [`Logs::take_writes`]: at most those that the shards have in flight.
+    /// File writes waiting for [`Logs::take_writes`]. Bounded by the number of writes that the
+    /// shards have in flight.
     writes: Vec<(u32, FileWrite)>,
-    /// Scratch space.
+    /// Scratch buffers, reused between calls to avoid allocations.
     log_writes: Vec<FileWrite>,
     events: Vec<WalEvent>,
 }
 
 impl<W: Wal, M: Meter> Logs<W, M> {
-    /// An empty table for a broker with so many shards. The waker of each log must add its shard to `ready`.
+    /// Creates an empty table for a broker with `shards` shards. The waker of each log must add its
+    /// shard to `ready`.
     pub fn new(shards: u32, ready: Arc<ShardSet>) -> Self {
         Self {
             slots: (0..shards).map(|_| None).collect(),
@@ -38,7 +42,7 @@ impl<W: Wal, M: Meter> Logs<W, M> {
         }
     }
 
-    /// Adds a log. It is polled in the next turn.
+    /// Adds a log, which is polled in the next event loop iteration.
     pub fn insert(&mut self, log: ShardIo<W, M>) {
         let shard = log.shard();
         let Some(slot) = self.slots.get_mut(shard as usize) else {
@@ -59,12 +63,14 @@ impl<W: Wal, M: Meter> Logs<W, M> {
         Some(*log)
     }
 
-    /// Has the log of a shard polled in the next turn, as its waker does.
+    /// Schedules a shard's log to be polled in the next event loop iteration, as the log's waker
+    /// does.
     pub fn mark_ready(&self, shard: u32) {
         self.ready.insert(shard);
     }
 
-    /// Gives work to a log. The work may produce an event without a call of the waker, so the log is polled next.
+    /// Runs `work` on a shard's log and marks the log ready for polling, because the work may
+    /// produce an event without calling the waker.
     fn with_log(&mut self, shard: u32, work: impl FnOnce(&mut ShardIo<W, M>)) {
         let Some(Some(log)) = self.slots.get_mut(shard as usize) else {
             return broken!("the engine names shard {shard}, whose log is not on its core");
@@ -138,7 +144,8 @@ impl<W: Wal, M: Meter> Logs<W, M> {
         writes.append(&mut self.writes);
     }
 
-    /// The result of one of those writes: whether the whole block is synced, or the kernel's error.
+    /// Reports the result of a write from [`Logs::take_writes`]: whether the whole block is synced,
+    /// or the kernel's error.
     pub fn wrote(&mut self, shard: u32, seq: u64, result: std::io::Result<bool>) {
         self.with_log(shard, |log| match result {
             Ok(whole) => log.wal.wrote(seq, whole),
@@ -146,7 +153,8 @@ impl<W: Wal, M: Meter> Logs<W, M> {
         });
     }
 
-    /// Visits the meters that may have changed since the last call. A shard that has left the core has none.
+    /// Visits the log meters that may have changed since the last call. The meter is `None` for a
+    /// shard that has left the core.
     pub fn changed_meters(&self, mut visit: impl FnMut(u32, Option<&M>)) {
         self.measured.drain(|shard| {
             let log = self.slots.get(shard as usize).and_then(Option::as_ref);

@@ -1,4 +1,5 @@
-//! One core's client of the metadata store: the bound on its requests, and the order of changes and replies.
+//! One core's client of the metadata store. It limits the number of requests in flight, and applies
+//! changes before replies.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -7,7 +8,8 @@ use bytes::Bytes;
 use vela_base::invariant::subtract;
 use vela_engine::{Engine, MetadataRequest, MetadataToken, Now, Settings, ShardId, WriteError};
 
-/// Metadata requests that one core may have in flight. Further requests fail at once.
+/// Maximum number of metadata requests that one core may have in flight. Further requests fail
+/// immediately.
 pub const IN_FLIGHT_MAX: usize = 4096;
 
 /// A request to the metadata store.
@@ -15,22 +17,23 @@ pub const IN_FLIGHT_MAX: usize = 4096;
 pub enum Request {
     /// Sets or deletes a key.
     Write(MetadataRequest),
-    /// Reads a key: the engine's token, and the key.
+    /// Reads a key. Holds the engine's request token and the key.
     Read(u64, String),
-    /// Lists keys: the shard that asks, its token, and what the keys begin with.
+    /// Lists keys. Holds the requesting shard, its request token and the key prefix.
     List(ShardId, u64, String),
-    /// Waits until all cores have every change that the store has now.
+    /// Waits until all cores have applied every change that is currently in the store.
     Sync,
 }
 
 /// The result of a [`Request`], or the store's error.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// `Ok(false)`: the key had another version than expected, or there was nothing to delete.
+    /// The result of a write. `Ok(false)` means a version mismatch, or that there was nothing to
+    /// delete.
     Write(MetadataToken, Result<bool, WriteError>),
     /// The key's value and version, if the key exists.
     Read(u64, Result<Option<(Bytes, u64)>, String>),
-    /// The keys.
+    /// The keys that match the requested prefix.
     List(ShardId, u64, Result<Vec<String>, String>),
     /// Whether the cores have caught up. The store reports the cause of a failure.
     Sync(bool),
@@ -50,7 +53,7 @@ pub trait Transport {
     /// Sends a request, which gets exactly one reply.
     ///
     /// # Errors
-    /// Why the store does not take the request. There is no reply then.
+    /// Returns the reason if the store rejects the request. No reply follows in that case.
     fn send(&mut self, request: Request) -> Result<(), String>;
     /// Appends the replies that have arrived.
     fn take_replies(&mut self, replies: &mut Vec<Reply>);
@@ -58,7 +61,7 @@ pub trait Transport {
     fn take_changes(&mut self, apply: impl FnMut(Change<'_>));
 }
 
-/// One core's requests to the metadata store.
+/// Sends one core's requests to the metadata store, and counts the requests in flight.
 pub struct Client<T> {
     /// The connection to the store.
     pub transport: T,
@@ -116,9 +119,11 @@ impl<T: Transport> Client<T> {
         Ok(())
     }
 
-    /// The engine gets changes before replies, so a reply never finds its own change missing.
+    /// Passes metadata changes and then replies to the engine, so a write is always visible by the
+    /// time its reply is handled.
     pub(crate) fn poll(&mut self, engine: &mut Engine, now: Now) -> bool {
-        // Replies are taken first: the changes that precede them have then arrived, too.
+        // Take the replies first: this guarantees that the changes preceding them have also
+        // arrived.
         let mut replies = Vec::new();
         if self.in_flight > 0 {
             self.transport.take_replies(&mut replies);

@@ -1,4 +1,5 @@
-//! One shard's log: calls on its [`Wal`], and the [`Wal`]'s events for the engine.
+//! Drives one shard's log: issues calls on its [`Wal`], and forwards the [`Wal`]'s events to the
+//! engine.
 
 use bytes::Bytes;
 use vela_base::invariant::invariant;
@@ -9,17 +10,17 @@ use vela_log::wal::{Space, Wal, WalError, WalEvent};
 
 /// Observes the requests to one log. An implementation may read a clock, which this crate must not.
 pub trait Meter {
-    /// A meter for this shard.
+    /// Creates a meter for the given shard.
     fn new(shard: u32) -> Self;
-    /// The log has begun to read this block.
+    /// Called when the log starts reading the block with this sequence number.
     fn reading(&mut self, _seq: u64) {}
-    /// The log has begun to write a checkpoint.
+    /// Called when the log starts writing a checkpoint.
     fn checkpointing(&mut self) {}
-    /// The log is about to begin work in the background.
+    /// Called just before the log starts background work.
     fn beginning(&mut self, _work: &mut Work) {}
-    /// The log has reported an event.
+    /// Called for each event that the log reports.
     fn event(&mut self, _event: &WalEvent) {}
-    /// A block is about to be submitted.
+    /// Called just before a block is submitted to the log.
     fn submitted(&mut self, _block: &Block) {}
 }
 
@@ -27,29 +28,30 @@ impl Meter for () {
     fn new(_: u32) {}
 }
 
-/// The writes of one log that were committed within some time.
+/// Statistics of the writes that one log committed during a measurement interval.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Writes {
-    /// Their bytes.
+    /// Total bytes written.
     pub bytes: u64,
-    /// How many had less than [`WORTH_A_WRITE`](vela_log::shard::WORTH_A_WRITE).
+    /// Number of writes smaller than [`WORTH_A_WRITE`](vela_log::shard::WORTH_A_WRITE).
     pub short: u64,
-    /// The number of the others.
+    /// Number of writes that were at least `WORTH_A_WRITE` bytes long.
     pub long: u64,
     /// The shortest time from submission to commit, microseconds.
     pub fastest_us: Option<u64>,
-    /// The longest.
+    /// The longest time from submission to commit, in microseconds.
     pub slowest_us: Option<u64>,
 }
 
 /// One shard's log and its meter.
 pub struct ShardIo<W, M = ()> {
     shard: u32,
-    /// The log.
+    /// The shard's write-ahead log.
     pub wal: W,
     pub(crate) meter: M,
     space: Space,
-    /// The last block that the engine knows to be synced. It lags the committed one unless every write is synced.
+    /// The last block that the engine knows to be synced. Lags behind the last committed block
+    /// unless every write is synced.
     synced: u64,
     /// The log has failed permanently.
     failed: bool,
@@ -72,7 +74,8 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         self.shard
     }
 
-    /// Hands the log's events to the engine, using `events` as scratch space. True if there were any.
+    /// Passes the log's events to the engine, using `events` as scratch space. Returns `true` if
+    /// there were any events.
     pub(crate) fn poll(
         &mut self,
         events: &mut Vec<WalEvent>,
@@ -84,7 +87,7 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         for event in events.drain(..) {
             self.event(event, engine, now);
         }
-        // A background sync calls the waker, but has no event.
+        // A background sync calls the waker but produces no event, so check for sync progress here.
         if self.wal.synced() != self.synced {
             self.synced = self.wal.synced();
             engine.committed(self.shard, self.wal.committed(), self.synced, now);
@@ -107,7 +110,8 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
         }
     }
 
-    /// Starts to read a block. A refusal goes to the engine at once.
+    /// Starts reading a block. If the log rejects the read, the error is passed to the engine
+    /// immediately.
     pub(crate) fn read(&mut self, seq: u64, engine: &mut Engine, now: Now) {
         if let Err(error) = self.wal.read(seq, seq) {
             invariant!(
@@ -143,7 +147,7 @@ impl<W: Wal, M: Meter> ShardIo<W, M> {
     pub(crate) fn drop_segments(&mut self, segments: Vec<u64>) {
         for id in segments {
             if let Err(error) = self.wal.drop_segment(id) {
-                // The engine asks again after the next checkpoint.
+                // The engine retries the deletion after the next checkpoint.
                 tracing::debug!(
                     shard = self.shard,
                     segment = id,

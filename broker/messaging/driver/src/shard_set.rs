@@ -15,7 +15,8 @@ impl ShardSet {
         Self(words.map(|_| AtomicU64::new(0)).collect())
     }
 
-    /// Adds a shard. The thread that drains it sees everything that the caller wrote before.
+    /// Adds a shard. The thread that drains the set sees all memory writes that the caller made
+    /// before this call.
     pub fn insert(&self, shard: u32) {
         match self.0.get((shard / u64::BITS) as usize) {
             Some(word) => drop(word.fetch_or(1 << (shard % u64::BITS), Ordering::Release)),

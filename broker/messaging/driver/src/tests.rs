@@ -29,12 +29,12 @@ impl Transport for Silent {
     fn take_changes(&mut self, _: impl FnMut(Change<'_>)) {}
 }
 
-/// An engine without topics: it takes results and has no effects of its own.
+/// Returns an engine without topics, which accepts results and produces no effects of its own.
 fn engine() -> Engine {
     engine_of(log())
 }
 
-/// The writing side of the engine's only shard. It keeps no block longer than it must.
+/// Returns the log writer of the engine's only shard, with block caching disabled.
 fn log() -> ShardLog {
     let config = ShardConfig {
         in_flight: 4,
@@ -44,7 +44,7 @@ fn log() -> ShardLog {
     ShardLog::new(SHARD, EPOCH, 1, config)
 }
 
-/// Blocks 1 to 4 as the log gives them out.
+/// Seals and returns blocks 1 to 4 of the log.
 fn blocks(log: &mut ShardLog) -> Vec<Block> {
     let mut block = |topic| {
         log.append(&Record::TopicDeleted { topic }).unwrap();

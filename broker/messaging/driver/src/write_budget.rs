@@ -1,37 +1,45 @@
-//! One budget of synced writes for all shards of a broker.
+//! A broker-wide limit on the rate of synced writes, shared by all shards.
 //!
-//! Each shard that gets a message writes a page at least, so a light load over many shards makes more writes than a cloud
-//! volume takes. Beyond the budget, each shard seals a short block only once in an *interval*. But that only slows down clients
-//! that wait for their receipts. So the rate of messages is compared with and without, and an interval that lowers it ends.
+//! Each shard that receives a message writes at least one page, so a light load over many shards
+//! causes more writes than a cloud volume's IOPS allow. When the budget is exceeded, each shard
+//! seals a small block at most once per *sealing interval*. For clients that wait for their
+//! receipts, that delay only lowers throughput. So the message rate is compared with and without
+//! the interval, and the interval is turned off if it lowers the rate.
 
 use std::collections::BTreeMap;
 
-/// Short writes a second.
+/// The budget: maximum number of small writes per second across all shards.
 const WRITES_MAX: u64 = 2000;
-/// The shortest interval that saves more than the default tick does, and the longest; milliseconds.
+/// The range of the sealing interval, in milliseconds. A shorter interval would save no more writes
+/// than the default read tick already does.
 const INTERVAL_MIN_MS: u64 = 3;
 const INTERVAL_MAX_MS: u64 = 10;
-/// The length of a measurement, milliseconds.
+/// The length of one measurement period, in milliseconds.
 const PERIOD_MS: u64 = 100;
-/// A core that has not reported for so many milliseconds is idle.
+/// A core that has not reported for this many milliseconds counts as idle.
 const IDLE_MS: u64 = 1000;
-/// After so many periods with an interval, the rate is measured without it again.
+/// Number of measurement periods with a sealing interval, after which the message rate is measured
+/// again without the interval.
 const PERIODS_MAX: u64 = 100;
-/// The longest wait before an interval that has lowered the rate is tried again, milliseconds.
+/// Maximum backoff, in milliseconds, before retrying a sealing interval that lowered the message
+/// rate.
 const RETRY_MAX_MS: u64 = 60_000;
 
-/// An interval, and what has happened since it began.
+/// The sealing interval that is currently applied, and the measurements taken since it was turned
+/// on.
 #[derive(Debug)]
 struct Spaced {
     interval_ms: u64,
-    /// Messages a second just before.
+    /// The message rate per second just before the sealing interval was turned on.
     free_rate: u64,
     periods: u64,
-    /// Periods in a row with a much lower rate. One may be a stall of the disk.
+    /// Number of consecutive periods with a much lower message rate. A single slow period may just
+    /// be a disk stall.
     slow: u64,
 }
 
-/// The messages of one core. It reports when it has time, so its rate is taken over its own reports.
+/// The message rate of one core. Cores report irregularly, so the rate is computed between the
+/// core's own reports.
 #[derive(Debug, Default)]
 struct CoreRate {
     since_ms: u64,
@@ -50,11 +58,12 @@ impl CoreRate {
     }
 }
 
-/// See the module.
+/// Chooses the minimum interval between a shard's small writes, to keep the broker within its
+/// budget of writes per second.
 #[derive(Debug, Default)]
 pub struct WriteBudget {
     since_ms: u64,
-    /// The short writes of this period, by shard.
+    /// Number of small writes in the current measurement period, by shard.
     writes: BTreeMap<u32, u64>,
     cores: BTreeMap<u16, CoreRate>,
     spaced: Option<Spaced>,
@@ -63,7 +72,8 @@ pub struct WriteBudget {
 }
 
 impl WriteBudget {
-    /// Takes what a core has done since its last call: short writes by shard, and messages. Returns the interval; 0 is none.
+    /// Records a core's small writes (by shard) and messages since its last call. Returns the
+    /// sealing interval in milliseconds, or 0 for none.
     pub fn record(&mut self, core: u16, writes: &[(u32, u64)], messages: u64, now_ms: u64) -> u64 {
         for (shard, count) in writes {
             *self.writes.entry(*shard).or_default() += count;
@@ -101,7 +111,8 @@ impl WriteBudget {
         if spaced.slow < 2 && spaced.periods < PERIODS_MAX && took_ms < IDLE_MS {
             return;
         }
-        // A rate that falls later has another cause.
+        // Back off only if the message rate fell soon after the interval was turned on. A later
+        // drop has another cause.
         self.retry_ms = match spaced.periods {
             2..=4 => (4 * self.retry_ms).clamp(2 * PERIOD_MS, RETRY_MAX_MS),
             _ => 0,
@@ -109,7 +120,8 @@ impl WriteBudget {
         (self.spaced, self.retry_at_ms) = (None, now_ms + self.retry_ms);
     }
 
-    /// The shortest interval with which this period would have kept to the budget.
+    /// Returns the shortest sealing interval, in milliseconds, that would have kept this period's
+    /// writes within the budget.
     fn fitting_interval(&self, took_ms: u64) -> u64 {
         let fits = |interval_ms: &u64| {
             let rates = self.writes.values().map(|count| count * 1000 / took_ms);
@@ -123,7 +135,8 @@ impl WriteBudget {
 mod tests {
     use super::*;
 
-    /// The intervals of five minutes' periods. `rates` are the writes a second of each shard without one.
+    /// Simulates five minutes and returns the sealing interval chosen in each period. `rates` are
+    /// each shard's writes per second without an interval.
     fn intervals(rates: &[u64], clients_wait: bool) -> Vec<u64> {
         let (mut budget, mut interval_ms) = (WriteBudget::default(), 0);
         let period = |number: u64| {
@@ -134,7 +147,7 @@ mod tests {
                 false => 1000,
             };
             if number.is_multiple_of(4) {
-                // A second core, which reports seldom.
+                // Simulate a second core, which reports rarely.
                 budget.record(1, &[], 4000, number * PERIOD_MS - 1);
             }
             interval_ms = budget.record(0, &writes, messages, number * PERIOD_MS);

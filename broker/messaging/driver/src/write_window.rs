@@ -1,36 +1,40 @@
-//! How many bytes a core may have on their way to its disk.
+//! Limits the number of bytes that a core may have in flight to its disk.
 //!
-//! A volume across a network takes milliseconds for any write, and many at once. A local disk answers quickly, and what is
-//! under way beyond two blocks only queues. So the window is what the disk takes in a few times its latency.
+//! A network volume takes milliseconds for any write, but handles many writes concurrently. A local
+//! disk responds quickly, and more than two blocks in flight only add queueing delay. So the window
+//! is the disk's throughput multiplied by a small multiple of its latency.
 
 use vela_log::shard::WRITE_WINDOW_MAX;
 
 use crate::Writes;
 
-/// Latencies that the window lasts. A commit takes up to two, since it waits for the writes that overlap its own.
+/// The size of the window in multiples of the write latency. A commit takes up to two latencies,
+/// because it waits for overlapping writes.
 const LATENCIES: u64 = 4;
-/// The rate is measured over at least so many microseconds.
+/// Minimum length of a throughput measurement period, in microseconds.
 const PERIOD_US: u64 = 50_000;
 
-/// See the module.
+/// Estimates how many bytes a core should have in flight to its disk, from the measured throughput
+/// and latency.
 #[derive(Debug, Default)]
 pub struct WriteWindow {
-    /// The time of a write without a queue; 0 before the first.
+    /// The latency of a write without queueing delay, in microseconds; 0 before the first write.
     latency_us: u64,
     since_us: u64,
     written: u64,
-    /// The best of the last periods.
+    /// The highest throughput of recent measurement periods.
     bytes_per_ms: u64,
 }
 
 impl WriteWindow {
-    /// Notes the writes of a shard.
+    /// Records the size and latency of a shard's committed writes.
     pub fn record(&mut self, writes: &Writes) {
         self.written += writes.bytes;
         self.latency_us = match writes.fastest_us {
             None => self.latency_us,
             Some(us) if us < self.latency_us || self.latency_us == 0 => us,
-            // The time of long blocks has the window's own queue in it.
+            // The latency of large blocks includes queueing caused by the window itself, so only
+            // small writes may raise the estimate.
             Some(us) if writes.long == 0 && self.bytes() < 1 << 20 => {
                 us.min(self.latency_us * 17 / 16 + 1)
             }
@@ -38,7 +42,8 @@ impl WriteWindow {
         };
     }
 
-    /// The window in bytes, after the writes of all shards until now.
+    /// Returns the window size in bytes. Call this after recording the writes of all shards up to
+    /// `now_us`.
     pub fn at(&mut self, now_us: u64) -> usize {
         if now_us >= self.since_us + PERIOD_US {
             let took_us = now_us - std::mem::replace(&mut self.since_us, now_us);
@@ -57,7 +62,8 @@ impl WriteWindow {
 mod tests {
     use super::*;
 
-    /// The MB/s of a flood after a second, and its window in MiB.
+    /// Simulates one second of saturating load, and returns the throughput in MB/s and the window
+    /// size in MiB.
     fn flood(latency_us: u64, mb_per_second: u64) -> (u64, u64) {
         let (mut window, mut size, mut rate) = (WriteWindow::default(), 4096, 0);
         for period in 1..20 {

@@ -10,7 +10,7 @@ use super::message::SessionRef;
 use super::principal::{PeerCertificate, Principal};
 use vela_config::Settings;
 
-/// What a client presents.
+/// The credentials that a client presents.
 #[derive(Clone)]
 pub struct Credentials {
     /// The method as the client names it: `token`, `basic`, `tls`, or anything else.
@@ -21,14 +21,15 @@ pub struct Credentials {
     pub certificate: Option<PeerCertificate>,
 }
 
-/// Shows nothing: credentials must not reach a log.
+/// Omits all fields, because credentials must never be logged.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials").finish_non_exhaustive()
     }
 }
 
-/// Credentials to verify. A session has at most one request open; `ToCore::Authenticated` answers it.
+/// A request to verify credentials. A session has at most one request pending, which is answered by
+/// `ToCore::Authenticated`.
 #[derive(Debug)]
 pub struct AuthRequest {
     /// The requesting session.
@@ -39,16 +40,16 @@ pub struct AuthRequest {
     pub credentials: Credentials,
 }
 
-/// What valid credentials prove.
+/// The identity established by valid credentials.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct Identity {
-    /// The role.
+    /// The authenticated role.
     pub role: Arc<str>,
     /// When the credentials expire, in milliseconds since the Unix epoch.
     pub expires_ms: Option<u64>,
 }
 
-/// A failure, in as much detail as the client may learn.
+/// An authentication failure, with only as much detail as may be revealed to the client.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum AuthError {
     /// The credentials are not valid.
@@ -60,7 +61,7 @@ pub enum AuthError {
 /// The roles that may act for other clients.
 #[derive(Clone, Debug)]
 pub struct ProxyRoles {
-    /// `proxyRoles`.
+    /// The roles listed in the `proxyRoles` setting.
     pub roles: Vec<String>,
     /// Whether authorization is on. Without it all roles have the same rights, and proxies need not be listed.
     pub enforced: bool,
@@ -85,8 +86,8 @@ impl ProxyRoles {
         !self.enforced || self.contains(role)
     }
 
-    /// The principal, if the pair is valid: a proxy must name a client that is not a proxy, and no other role may name
-    /// one.
+    /// Returns the principal if the roles are a valid pair: a proxy role must supply an original
+    /// role that is not a proxy, and other roles must not supply an original role.
     pub fn principal(&self, role: Arc<str>, original: Option<Arc<str>>) -> Option<Principal> {
         if !self.enforced {
             return Some(Principal::new(role));

@@ -8,54 +8,58 @@ pub type CoreId = u16;
 /// A shard's number, from 0.
 pub type ShardId = u32;
 
-/// A shard, and the core that owned it when a client was opened. All commands of that client take this route, so they
-/// stay in order.
+/// A shard, and the core that owned the shard when a producer or consumer was opened. All commands
+/// of that client use this route, so they stay in order.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct Route {
-    /// The core.
+    /// The core that owned the shard when the route was chosen.
     pub core: CoreId,
-    /// The shard.
+    /// The shard that stores the topic.
     pub shard: ShardId,
 }
 
 impl Route {
-    /// Stands for the shard of a client that waits until its shard has arrived at the broker.
+    /// Placeholder shard id for a client that is waiting for its shard to arrive at this broker.
     pub(crate) const WAITING: ShardId = ShardId::MAX;
 
-    /// The route of such a client, whose session is on `core`.
+    /// Returns the placeholder route of a client that is waiting for its shard. `core` is the core
+    /// of the client's session.
     pub(crate) fn waiting(core: CoreId) -> Route {
         let shard = Self::WAITING;
         Route { core, shard }
     }
 }
 
-/// One session, on any core. It stays the same when the session moves to another core.
+/// Identifies a session (client connection) across all cores. The reference stays the same when the
+/// session moves to another core.
 #[derive(
     Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug, serde::Serialize, serde::Deserialize,
 )]
 pub struct SessionRef {
     /// The core that accepted the session.
     pub core: CoreId,
-    /// The slot that the session got there.
+    /// The session's slot on the core that accepted it.
     pub slot: u32,
     /// Distinguishes the sessions that have used the slot.
     pub generation: u32,
 }
 
-/// One producer or consumer of a session.
+/// Identifies one producer or consumer of a session.
 ///
-/// The incarnation is the session's own running number, so an id that was closed and reopened is another client.
+/// `incarnation` comes from a per-session counter, so a client id that is closed and reopened
+/// counts as a different client.
 #[derive(Copy, Clone, Debug)]
 pub struct ClientRef {
     /// The client's session.
     pub session: SessionRef,
-    /// The session's running number.
+    /// A per-session sequence number that distinguishes clients which reuse the same `id`.
     pub incarnation: u32,
     /// The producer or consumer id that the client chose.
     pub id: u64,
 }
 
-/// What identifies a [`ClientRef`]: nothing in it is chosen by the peer.
+/// The map key for a [`ClientRef`]: its session and incarnation. No part of the key is chosen by
+/// the remote client.
 pub type ClientKey = (SessionRef, u32);
 
 impl ClientRef {
@@ -69,13 +73,13 @@ impl ClientRef {
 /// How a producer shares its topic (PIP-68).
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum AccessMode {
-    /// With others.
+    /// Other producers may publish to the topic too.
     Shared,
-    /// Alone, or not at all.
+    /// Requires exclusive access, and fails if another producer is connected.
     Exclusive,
-    /// Alone; it waits until it can.
+    /// Waits until exclusive access is available.
     WaitForExclusive,
-    /// Alone; existing producers are fenced.
+    /// Takes exclusive access immediately, and fences the existing producers.
     ExclusiveWithFencing,
 }
 

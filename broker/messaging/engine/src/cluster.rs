@@ -1,37 +1,42 @@
-//! What a core knows about the cluster that its broker is a part of: the live brokers, and the owner of each shard.
+//! A core's view of its broker's cluster: the live brokers, and the owner of each shard.
 //!
-//! The runtime hands every core each new [`ClusterMap`]. The embedded broker has none.
+//! The runtime passes each new [`ClusterMap`] to every core. A standalone (embedded) broker has no
+//! cluster map.
 
 use crate::client::ShardId;
 use crate::settings::ServiceAddress;
 
-/// One run of a broker's process. A restart has a new id, and older brokers have lower ones.
+/// Identifies one run of a broker process. A restarted broker gets a new id, and older brokers have
+/// lower ids.
 pub type BrokerId = u64;
 
-/// Ends the error of a request for a shard that is [stuck](crate::RoutingTable::is_stuck).
+/// The suffix of the error message for requests to a shard that is
+/// [stuck](crate::RoutingTable::is_stuck) on lost or damaged data.
 pub const STUCK: &str = "is not served until its lost or damaged data is back, or `vela repair` has run; see `vela why`, and try again";
 
 /// A live broker of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Peer {
-    /// Its id.
+    /// The broker's id.
     pub id: BrokerId,
-    /// `advertisedAddress:webPort`.
+    /// The broker's name, in the form `advertisedAddress:webPort`.
     pub name: String,
-    /// Where clients find it. It always has an advertised address.
+    /// The address at which clients reach the broker. The advertised address is always set.
     pub service: ServiceAddress,
-    /// Its port for HTTP; 0 = it is off.
+    /// The broker's HTTP port; 0 if disabled.
     pub web_port: u16,
-    /// Its port for HTTPS; 0 = it is off.
+    /// The broker's HTTPS port; 0 if disabled.
     pub web_port_tls: u16,
-    /// It gives its shards away in order to stop.
+    /// Whether the broker is handing over its shards in order to shut down.
     pub leaving: bool,
-    /// It seems to be dead, though its lease has not ended. No client is sent there.
+    /// Whether the broker appears dead although its lease has not expired. No client is redirected
+    /// to a suspect broker.
     pub suspect: bool,
 }
 
 impl Peer {
-    /// The host and port at which other brokers call it. With TLS, a firewall may block the plain port in its name.
+    /// Returns the `host:port` at which other brokers call this broker. The TLS port is preferred,
+    /// because a firewall may block the plain port in `name`.
     #[must_use]
     pub fn call_address(&self) -> String {
         match (self.name.rsplit_once(':'), self.web_port_tls) {
@@ -41,39 +46,40 @@ impl Peer {
     }
 }
 
-/// Who has a shard.
+/// The ownership of a shard in the cluster.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct Placement {
-    /// `None`: the shard has no live owner, and a take-over is due.
+    /// The broker that owns the shard; `None` if the shard has no live owner and needs a takeover.
     pub owner: Option<BrokerId>,
     /// The broker that the shard is moving to.
     pub next: Option<BrokerId>,
-    /// Rises with each change of the owner.
+    /// The ownership epoch, which increases with each change of owner.
     pub epoch: u64,
 }
 
-/// The cluster at one moment.
+/// A snapshot of the cluster's brokers and shard ownership.
 ///
-/// It may say that this broker owns a shard that is still being loaded, or one whose drain has just ended.
+/// The map may list this broker as the owner of a shard that is still being loaded, or that has
+/// just finished draining.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
-    /// This broker.
+    /// The id of this broker.
     pub me: BrokerId,
     /// The live brokers, oldest first. This broker is among them.
     pub brokers: Vec<Peer>,
     /// The placement of each shard, by its number.
     pub shards: Vec<Placement>,
-    /// What the brokers may write.
+    /// The storage format version that the brokers may write.
     pub format: vela_log::Format,
 }
 
 impl ClusterMap {
-    /// A broker, if it is live.
+    /// Returns the broker with this id, if it is live.
     pub fn peer(&self, id: BrokerId) -> Option<&Peer> {
         self.brokers.iter().find(|peer| peer.id == id)
     }
 
-    /// The placement of a shard. One that does not exist has no owner.
+    /// Returns the placement of a shard. An unknown shard has no owner.
     pub fn placement(&self, shard: ShardId) -> Placement {
         self.shards.get(shard as usize).copied().unwrap_or_default()
     }

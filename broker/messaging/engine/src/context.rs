@@ -1,4 +1,5 @@
-//! What every part of a core's engine may use: settings, metadata, mail, and the effects that the runtime carries out.
+//! The state shared by all parts of a core's engine: settings, metadata, inter-core messages, and
+//! the effects that the runtime executes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -41,22 +42,23 @@ use vela_log::block::Block;
 use vela_log::sorted::{FileId, Work};
 use vela_log::wal::Offloadable;
 
-/// The work after which a core polls no more topics in a turn. An entry counts one, and one more for each KiB.
+/// The dispatch work after which a core polls no more topics in one event loop iteration. Each
+/// entry costs one unit, plus one unit per KiB.
 pub(crate) const POLL_WORK: usize = 1024;
-/// What the visit of a topic counts, and that of a subscription.
+/// The work units charged for visiting a topic or a subscription.
 pub(crate) const VISIT_WORK: usize = 4;
 
-/// A connection of this core, as the runtime names it.
+/// The runtime's identifier for a connection on this core.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub struct ConnId {
-    /// The slot.
+    /// The connection's slot in the core's session table.
     pub slot: u32,
     /// Distinguishes this connection from others in the same slot.
     pub generation: u32,
 }
 
 impl ConnId {
-    /// Where the connection's session is, or was.
+    /// Returns the key of the connection's slot in the session table. The session may have ended.
     pub(super) fn key(self) -> SessionKey {
         SessionKey::new(self.slot)
     }
@@ -69,18 +71,21 @@ impl From<SessionRef> for ConnId {
     }
 }
 
-/// What the runtime has to do. Every list is drained by the runtime at the end of a turn; its bound is what one turn can produce.
+/// The IO that the engine asks the runtime to perform. The runtime drains every list at the end of
+/// each event loop iteration, which bounds their size.
 #[derive(Default, Debug)]
 pub struct Effects {
-    /// Connections with output, each once.
+    /// Connections that have output to send, without duplicates.
     pub dirty: Vec<ConnId>,
-    /// Connections that want frames again.
+    /// Connections that accept frames again after being throttled.
     pub resumed: Vec<ConnId>,
-    /// Connections to close once their output has been tried.
+    /// Connections to close after an attempt to send their remaining output.
     pub close: Vec<ConnId>,
-    /// Connections whose traffic has lately gone mostly to one core, with that core. It may be this one.
+    /// Connections whose recent traffic went mostly to one core, each with that core, which may be
+    /// the current core.
     pub traffic: Vec<(ConnId, CoreId)>,
-    /// Connections that have moved here, each with its socket. Other effects may name them already.
+    /// Connections that have moved to this core, each with its socket. Other effects may already
+    /// refer to them.
     pub arrived: Vec<(ConnId, Parcel)>,
     /// Credentials to verify.
     pub authentications: Vec<AuthRequest>,
@@ -94,13 +99,13 @@ pub struct Effects {
     pub checkpoints: Vec<(u32, u64, Bytes)>,
     /// Segments without live entries, to be deleted.
     pub drop_segments: Vec<(u32, Vec<u64>)>,
-    /// Sorted files that no table needs, to be deleted.
+    /// Table files that are no longer needed and can be deleted, by shard.
     pub drop_files: Vec<(u32, Vec<FileId>)>,
-    /// The files that a log with a bucket can offload.
+    /// The files that each shard's log can offload to object storage.
     pub offloadable: Vec<(u32, Offloadable)>,
     /// Reads of sorted entries, sorts and merges, by shard.
     pub work: Vec<(u32, Work)>,
-    /// Metadata changes.
+    /// Writes to the metadata store.
     pub metadata: Vec<MetadataRequest>,
     /// Answers to the admin API.
     pub admin: Vec<(Responder, Answer)>,
@@ -109,71 +114,76 @@ pub struct Effects {
     /// Keys of metadata to list: shard, token, prefix. Answered by
     /// [`Engine::metadata_listed`](super::Engine::metadata_listed).
     pub metadata_lists: Vec<(ShardId, u64, String)>,
-    /// The broker's copy of the metadata is to catch up with the store. Answered by
+    /// Requests that the broker's metadata cache catch up with the store. Answered by
     /// [`Engine::metadata_synced`](super::Engine::metadata_synced).
     pub metadata_sync: bool,
     /// Shards that have left this core, and the core to attach each to.
     pub detached: Vec<(CoreId, ShardParts)>,
-    /// Shards that have drained for another broker, and are dropped. The outcome of a sort or merge that still runs
-    /// must not be delivered.
+    /// Shards that were drained for handover to another broker, and dropped. The results of their
+    /// running sorts or merges must not be delivered.
     pub released: Vec<ShardId>,
 }
 
 /// The shared part of one core's engine.
 pub struct Context {
-    /// This core.
+    /// The id of this core.
     pub core: CoreId,
-    /// How many there are.
+    /// The number of cores.
     pub cores: CoreId,
-    /// Which core owns which shard.
+    /// The routing table, which maps each shard to its core.
     pub routing: Arc<RoutingTable>,
     /// The cluster; `None` in the embedded broker.
     pub(super) cluster: Option<Arc<ClusterMap>>,
-    /// The format of the stored data; `None` until the core is told.
+    /// The storage format version; `None` until the runtime has reported it.
     pub(super) format: Option<vela_log::Format>,
-    /// When something that waits for other brokers is due, monotonic milliseconds.
+    /// The next deadline of work that waits for other brokers, in monotonic milliseconds.
     pub(super) peers_wakeup: Option<u64>,
-    /// Settings.
+    /// The broker's current settings.
     pub settings: Arc<Settings>,
-    /// Bytes of unanswered SENDs at which the connections of this core wait; 0 = no limit.
+    /// The bytes of unanswered SENDs at which all connections of this core are throttled; 0 means
+    /// no limit.
     pub pending_bytes_limit: u64,
     /// Bytes of SENDs of this core's connections that are not answered.
     pub pending_bytes: u64,
-    /// The bytes of unanswered SENDs hold every connection of the core.
+    /// Whether all connections of the core are throttled because `pending_bytes` has reached its
+    /// limit.
     pub bytes_held: bool,
     pub(super) window: PublishWindow,
-    /// Some publish rate limits something: each publish is charged before the next frame of its connection is handed on.
+    /// Whether any publish rate limit is set. If so, each publish is charged before its
+    /// connection's next frame is processed.
     pub rate_limited: bool,
-    /// Where clients are sent.
+    /// The address that lookups advertise to clients.
     pub service: ServiceAddress,
-    /// This core's copy of the small metadata.
+    /// This core's in-memory copy of the metadata, excluding large values.
     pub metadata: Metadata,
-    /// Effects of this turn.
+    /// The effects produced in the current event loop iteration.
     pub effects: Effects,
-    /// What copies of receive memory are counted in, as that memory is.
+    /// The accounting for receive buffers, to which copies of received data are also charged.
     pub accounting: Option<Arc<dyn Accounting>>,
     /// The broker's account of memory.
     pub account: Account,
-    /// Counters.
+    /// The engine's counters since startup, for metrics.
     pub counters: Counters,
-    /// What was lately refused for lack of a permission.
+    /// Recent authorization failures, kept for diagnosis.
     pub(super) refusals: Refusals,
-    /// What is left of this turn's budget for costly commands.
+    /// The remaining budget for expensive commands in this event loop iteration.
     pub(super) turn_units: u32,
-    /// What dispatch has done in this turn.
+    /// The dispatch work done in this event loop iteration, in work units.
     pub(super) work: usize,
-    /// The part of it that stands for the size of dispatched entries. They are passed by reference, so it takes no time.
+    /// The part of `work` that is charged for the size of dispatched entries. Entries are passed by
+    /// reference, so this part costs no CPU time.
     pub(crate) size_work: usize,
-    /// Keeps time stamps in statistics steady.
+    /// The offset between wall-clock and monotonic time, which keeps timestamps in statistics
+    /// stable.
     pub(super) wall_offset: WallOffset,
     last_id: u64,
     pub(super) key_writes: KeyWrites,
     pub(super) metadata_sync: MetadataSync,
     /// The sessions that watch for created and deleted topics.
     pub(super) watch: WatchIndex,
-    /// The sessions that follow the layout of a topic, or the scalable topics of a namespace.
+    /// The sessions that watch a topic's segment layout, or the scalable topics of a namespace.
     pub(super) followers: Followers,
-    /// Where the sessions are that have moved.
+    /// The current cores of sessions that have moved between cores.
     pub(super) places: Places,
     pub(super) local: VecDeque<Message>,
     pub(super) runs: Runs,
@@ -276,12 +286,13 @@ impl Context {
         }
     }
 
-    /// The [memory](vela_codec::weight) that a core may take to decode the metadata of one message.
+    /// Returns the maximum [memory](vela_codec::weight) that a core may use to decode the metadata
+    /// of one message.
     pub(crate) fn decoded_max(&self) -> usize {
         (self.account.limit() / 16) as usize
     }
 
-    /// Whether clients find the coordinators of transactions by this topic.
+    /// Returns whether this is the topic through which clients discover transaction coordinators.
     pub(super) fn is_coordinator(&self, topic: &TopicName) -> bool {
         self.settings.transaction_coordinator_enabled && topic.base() == COORDINATOR_TOPIC
     }
@@ -299,7 +310,7 @@ impl Context {
         self.post_to_shard(route, ToShard::Admin { responder, request });
     }
 
-    /// The advice for damaged data.
+    /// Returns the recovery advice to include in messages about damaged data.
     pub(super) fn remedy(&self) -> &'static str {
         match self.cluster {
             Some(_) => vela_log::CLUSTER_REMEDY,
@@ -307,14 +318,16 @@ impl Context {
         }
     }
 
-    /// Whether another broker is to be asked about a shard: this one neither has it nor expects it.
+    /// Returns whether requests for a shard must go to another broker, because this broker neither
+    /// has nor expects the shard.
     pub(super) fn is_elsewhere(&self, shard: ShardId) -> bool {
         let map = self.cluster.as_ref();
         map.is_some_and(|map| !map.is_mine(shard) && !self.routing.is_here(shard))
     }
 
-    /// Whether a shard that is not attached may be soon. That includes one whose next owner is not settled: the client
-    /// may have been sent here by a broker with a newer map.
+    /// Returns whether a shard that is not attached may arrive soon. That includes a shard whose
+    /// next owner is undecided, because a broker with a newer cluster map may have sent the client
+    /// here.
     pub(super) fn may_arrive(&self, shard: ShardId) -> bool {
         let map = self.cluster.as_ref();
         map.is_some_and(|map| map.serving(shard).is_none() || !self.is_elsewhere(shard))
@@ -334,30 +347,32 @@ impl Context {
         }
     }
 
-    /// Has the timers of the cluster run at this time at the latest.
+    /// Schedules the cluster timers to run no later than `at`.
     pub(super) fn wake_for_peers(&mut self, at: u64) {
         self.peers_wakeup = Some(self.peers_wakeup.map_or(at, |due| due.min(at)));
     }
 
-    /// Hands something that needs other brokers to this core's part in the cluster.
+    /// Posts a request that involves other brokers to this core's cluster component.
     pub(super) fn post_for_peers(&mut self, message: ForPeers) {
         self.post(self.core, ToCore::Peers(Box::new(message)));
     }
 
-    /// Tells all cores of a broker in a cluster that a shard has come or gone.
+    /// Notifies all cores that a shard has arrived at or left this broker. Does nothing outside a
+    /// cluster.
     pub(super) fn announce_shards(&mut self) {
         if self.cluster.is_some() {
             (0..self.cores).for_each(|core| self.post(core, ToCore::ShardsChanged));
         }
     }
 
-    /// SENDs of so many bytes are answered.
+    /// Records that SENDs totaling `bytes` have been answered.
     pub(super) fn answer_bytes(&mut self, bytes: u64) {
         subtract!(self.pending_bytes, bytes, "unanswered bytes of a core");
         self.window.answered(bytes);
     }
 
-    /// Unanswered bytes above which a connection is held, so that the SENDs of others do not queue after its own.
+    /// Returns the unanswered bytes above which a connection is throttled, so that other
+    /// connections' SENDs do not queue behind its SENDs.
     #[inline]
     pub(super) fn publish_share(&self) -> u64 {
         match self.several_publish() {
@@ -366,12 +381,14 @@ impl Context {
         }
     }
 
-    /// Whether several connections publish and are to have equal parts.
+    /// Returns whether several connections are publishing and must share the publish window
+    /// equally.
     pub(super) fn several_publish(&self) -> bool {
         self.settings.memory_fairness && self.window.is_shared()
     }
 
-    /// The state of the window, where there is one.
+    /// Returns the state of the publish window, which exists only in a cluster with memory fairness
+    /// enabled.
     #[inline]
     pub(super) fn publish_window(&self) -> Option<Window> {
         (self.cluster.is_some() && self.settings.memory_fairness).then(|| Window {
@@ -380,20 +397,22 @@ impl Context {
         })
     }
 
-    /// Applies settings.
+    /// Applies new settings, and recomputes the limits derived from them.
     pub(super) fn configure(&mut self, settings: Arc<Settings>) {
         self.settings = settings;
         self.limit_buffers();
         self.look_for_rates();
     }
 
-    /// This core's part of a pool that has so many 32nds of the working size while nothing else needs them.
+    /// Returns this core's share of a buffer pool that gets `parts`/32 of the memory working size,
+    /// or less under memory pressure.
     pub(super) fn pool_size(&self, parts: u64) -> u64 {
         let all = self.account.working_size() / 32 * parts;
         self.account.left_for_buffers(all) / u64::from(self.cores.max(1))
     }
 
-    /// Sets this core's limits of output and of unanswered SENDs, which give way to other state as all buffers do.
+    /// Recomputes this core's limits for output buffers and unanswered SENDs. Like all buffers,
+    /// they shrink under memory pressure.
     pub(super) fn limit_buffers(&mut self) {
         let most = self.settings.output_pool_max_bytes;
         self.output
@@ -405,7 +424,7 @@ impl Context {
         };
     }
 
-    /// Finds out whether any publish rate is set.
+    /// Updates `rate_limited` by checking whether any publish rate limit is configured.
     pub(super) fn look_for_rates(&mut self) {
         let settings = &self.settings;
         self.rate_limited = settings.policies.publish_rate != Rate::default()
@@ -422,12 +441,12 @@ impl Context {
         }
     }
 
-    /// May a subscription of this topic appear on first use?
+    /// Returns whether subscriptions of this topic are created automatically on first use.
     pub(super) fn auto_subscriptions(&self, topic: &TopicName) -> bool {
         self.policies(topic).auto_subscriptions
     }
 
-    /// What the first use of this topic creates, if it is missing.
+    /// Returns the auto-creation policy that applies if this topic is missing on first use.
     pub(super) fn auto_creation(&self, topic: &TopicName) -> AutoCreation {
         let own = self
             .metadata
@@ -437,7 +456,7 @@ impl Context {
         policy.capped(self.settings.max_partitions)
     }
 
-    /// Does the first use of a topic make it a partitioned one, if it is missing?
+    /// Returns whether auto-creation would create this topic as a partitioned topic.
     pub(super) fn makes_partitions(&self, topic: &TopicName) -> bool {
         let auto = self.auto_creation(topic);
         auto.allowed
@@ -447,7 +466,8 @@ impl Context {
             && self.metadata.has_namespace(topic.namespace())
     }
 
-    /// Sends a message to a core; one for this core is handled before the turn ends.
+    /// Sends a message to a core. A message to this core is handled within the current event loop
+    /// iteration.
     pub fn post(&mut self, core: CoreId, message: impl Into<Message>) {
         let message = message.into();
         if core == self.core {
@@ -469,7 +489,8 @@ impl Context {
         self.post(route.core, Message::Shard(route.shard, message));
     }
 
-    /// Sends a SEND to its topic, in one run with the previous message if that is a SEND of the same producer.
+    /// Forwards a SEND to its topic, batching it with the previous message if that is a SEND of the
+    /// same producer.
     pub(super) fn publish(&mut self, route: Route, publish: Publish) {
         let client = publish.send.client;
         if let Some(Message::Topic(_, ToTopic::Publish { client: last, run })) =
@@ -482,7 +503,8 @@ impl Context {
         self.post_to_topic(route, ToTopic::Publish { client, run });
     }
 
-    /// Sends an entry to a consumer, in one run with the previous message if that is a delivery to the same consumer.
+    /// Sends an entry to a consumer, batching it with the previous message if that is a delivery to
+    /// the same consumer.
     pub(super) fn deliver(&mut self, client: ClientRef, delivery: Delivery) {
         let last = match self.places.destination(client.session) {
             Destination::Core(core) => self.last_to(core),
@@ -497,7 +519,7 @@ impl Context {
         self.post_to_session(client.session, ToSession::Deliver { client, run });
     }
 
-    /// The last message to a core that is still on its way.
+    /// Returns the last message queued for `core` that has not been handed over yet.
     fn last_to(&mut self, core: CoreId) -> Option<&mut Message> {
         match core == self.core {
             true => self.local.back_mut(),
@@ -518,13 +540,13 @@ impl Context {
         self.post_to_session(client.session, ToSession::Client { client, event });
     }
 
-    /// Sends a command to a peer.
+    /// Sends a protocol command to a session's client.
     pub(super) fn reply(&mut self, session: SessionRef, command: BaseCommand) {
         let command = Box::new(command);
         self.post_to_session(session, ToSession::Reply { session, command });
     }
 
-    /// A SEND gets its error.
+    /// Rejects a SEND by sending the error to the producer's session.
     pub(super) fn refuse_send(&mut self, send: SendId, (error, message): Refusal) {
         let refused = ToSession::SendRefused {
             send,
@@ -534,12 +556,13 @@ impl Context {
         self.post_to_session(send.client.session, refused);
     }
 
-    /// Holds a connection for a reason, until as many [`Context::release`]s.
+    /// Throttles a connection for `reason`. Each call must be matched by a call to
+    /// [`Context::release`].
     pub(super) fn hold(&mut self, session: SessionRef, reason: Reason) {
         self.post_to_session(session, ToSession::Hold { session, reason });
     }
 
-    /// Ends one hold.
+    /// Undoes one call to [`Context::hold`] for the same reason.
     pub(super) fn release(&mut self, session: SessionRef, reason: Reason) {
         self.post_to_session(session, ToSession::Release { session, reason });
     }

@@ -16,14 +16,15 @@ use super::time::Now;
 
 /// Bytes that wait to be sent on one connection.
 pub trait Output {
-    /// Fills `into` with the first pending pieces and returns their number.
+    /// Fills `into` with the first pending buffers, and returns how many were filled in.
     fn io_slices<'a>(&'a self, into: &mut [IoSlice<'a>]) -> usize;
-    /// The first `n` waiting bytes were sent.
+    /// Removes the first `n` pending bytes after they were sent.
     fn consume(&mut self, n: usize);
-    /// Bytes that wait.
+    /// Returns the number of bytes waiting to be sent.
     fn queued(&self) -> usize;
-    /// Bytes that wait, without payloads that are shared with an output that was counted before. The set identifies those payloads,
-    /// and gets the ones of this output.
+    /// Returns the pending bytes, excluding payloads shared with an output that was already
+    /// counted. The set identifies the counted payloads, and this output's payloads are added to
+    /// it.
     fn memory(&self, _counted: &mut BTreeSet<usize>) -> usize {
         self.queued()
     }
@@ -34,13 +35,15 @@ pub trait Output {
 pub struct NetworkEffects<M> {
     /// Connections that have output, each at most once.
     pub dirty: Vec<ConnId>,
-    /// Connections whose frames are wanted again.
+    /// Connections that accept frames again after being throttled.
     pub resumed: Vec<ConnId>,
-    /// Connections to close after what they have to send.
+    /// Connections to close after sending their remaining output.
     pub close: Vec<ConnId>,
-    /// Connections whose traffic has lately gone mostly to one core, with that core. It may be this one.
+    /// Connections whose recent traffic went mostly to one core, each with that core, which may be
+    /// the current core.
     pub traffic: Vec<(ConnId, CoreId)>,
-    /// Connections that have moved here, each with its socket. The other lists may name them already.
+    /// Connections that have moved to this core, each with its socket. The other lists may already
+    /// refer to them.
     pub arrived: Vec<(ConnId, Parcel)>,
     /// Messages to other cores, by core.
     pub mail: Vec<Vec<M>>,
@@ -83,32 +86,33 @@ pub struct Buffers {
 /// Whether a connection's socket is to be read.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum ReadRule {
-    /// Yes.
+    /// Read the socket normally.
     Read,
-    /// A publish rate holds the connection: read ahead far enough to find PING, FLOW, ACK and CLOSE among the SENDs.
+    /// A publish rate limit throttles the connection: read ahead only far enough to find PING,
+    /// FLOW, ACK and CLOSE among the SENDs.
     Ahead,
-    /// No.
+    /// Do not read the socket.
     Stop,
 }
 
 /// An engine's current gauges and its counters since the start, for metrics.
 #[derive(Default, Clone, Debug)]
 pub struct EngineStats {
-    /// Connections.
+    /// Number of open connections.
     pub connections: u64,
-    /// Sessions of any core whose place this core knows because they have moved.
+    /// Number of sessions, from any core, that have moved and whose current core this core tracks.
     pub moved_sessions: u64,
-    /// Topics.
+    /// Number of topics.
     pub topics: u64,
-    /// Subscriptions.
+    /// Number of subscriptions.
     pub subscriptions: u64,
     /// Connected producers.
     pub producers: u64,
     /// Connected consumers.
     pub consumers: u64,
-    /// Bytes in the pool of output, and its size.
+    /// The used bytes and the capacity of the output memory pool.
     pub output: (u64, u64),
-    /// Consumers that wait for that pool.
+    /// Number of consumers waiting for memory from the output pool.
     pub consumers_awaiting_output: u64,
     /// Snapshots for replicated subscriptions that wait for answers.
     pub pending_snapshots: u64,
@@ -120,29 +124,30 @@ pub struct EngineStats {
     pub shards: Vec<super::ShardStats>,
 }
 
-/// The room for unanswered SENDs that the floods of a core share.
+/// The state of the publish window: the capacity for unanswered SENDs that a core's high-volume
+/// connections share.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct Window {
-    /// No flood is to be read.
+    /// Whether the window is full, so that no high-volume connection should be read.
     pub is_full: bool,
-    /// A connection floods if it sends so many bytes at once.
+    /// A connection counts as high-volume if it sends this many bytes at once.
     pub burst: usize,
 }
 
 /// One core's broker logic: single-threaded, without IO, driven by events and the time.
 pub trait CoreEngine: 'static {
-    /// What cores send each other.
+    /// The type of messages that cores send to each other.
     type Message: Send + 'static;
     /// Output of one connection.
     type Out: Output;
 
-    /// Sets the accounting that copies of receive memory are counted in.
+    /// Sets the receive buffer accounting, to which copies of received data are charged.
     fn count_in(&mut self, _accounting: Option<&Arc<dyn Accounting>>) {}
     /// The work since the last call: one unit for each internal message, and for each entry or KiB that was examined.
     fn take_work(&mut self) -> usize {
         0
     }
-    /// A connection was accepted.
+    /// Registers a newly accepted connection, and returns its id.
     fn accept(&mut self, peer: SocketAddr, local: SocketAddr, now: Now) -> ConnId;
     /// The peer showed this certificate in its TLS handshake. Called before the connection's first frame.
     fn peer_certificate(&mut self, _conn: ConnId, _certificate: PeerCertificate) {}
@@ -154,7 +159,7 @@ pub trait CoreEngine: 'static {
     fn max_frame(&self) -> usize;
     /// Whether the next frame of this connection may be handed over.
     fn wants_frames(&mut self, conn: ConnId) -> bool;
-    /// While no frames are wanted: the index of a waiting frame that may be handled nevertheless.
+    /// For a throttled connection, returns the index of a queued frame that may be handled anyway.
     fn passing(&mut self, _conn: ConnId, _frames: &VecDeque<Frame>) -> Option<usize> {
         None
     }
@@ -166,84 +171,94 @@ pub trait CoreEngine: 'static {
             ReadRule::Stop
         }
     }
-    /// Whether several connections keep the core busy, so that none is to be served long before the others.
+    /// Returns whether several connections keep the core busy, so that the runtime should serve
+    /// them in small slices for fairness.
     fn serves_in_small_parts(&self) -> bool {
         false
     }
-    /// Bytes of unanswered SENDs from which a connection waits for the others.
+    /// Returns the bytes of unanswered SENDs at which a connection must yield to other connections.
     fn publish_share(&self) -> usize {
         usize::MAX
     }
-    /// The window for floods, if there is one.
+    /// Returns the publish window shared by high-volume connections, if there is one.
     fn window(&self) -> Option<Window> {
         None
     }
-    /// A connection is to wait for the window, or waits no more. Returns whether it does: one without producers never has to.
+    /// Starts or ends a connection's wait for the publish window. Returns whether the connection
+    /// waits; a connection without producers never does.
     fn await_window(&mut self, _conn: ConnId, _waits: bool, _now: Now) -> bool {
         false
     }
-    /// Excuses the peer's silence: part of a frame has arrived, or the socket is not read far enough to see a sign of
-    /// life.
+    /// Prevents a keep-alive timeout for the connection, because part of a frame has arrived, or
+    /// the socket is not read far enough to see activity.
     fn excused(&mut self, _conn: ConnId, _now: Now) {}
-    /// The tenant in whose turn a connection's unfinished frames get memory: that of its first producer.
+    /// Returns the tenant whose share of memory a connection's incomplete frames use: the tenant of
+    /// the connection's first producer.
     fn publishing_tenant(&mut self, _conn: ConnId) -> Owner {
         Owner::BROKER
     }
-    /// Whether the peer is not read because it does not read its own output.
+    /// Returns whether reading from the connection is paused because the client does not read its
+    /// output.
     fn is_choked(&mut self, _conn: ConnId) -> bool {
         false
     }
-    /// The socket is no longer read for lack of memory, or is read again. Only for diagnosis.
+    /// Reports that reading from the socket was paused for lack of memory, or has resumed. Used
+    /// only for diagnosis.
     fn held_by_memory(&mut self, _conn: ConnId, _held: bool, _now: Now) {}
-    /// Whether a sign of life may be among the waiting frames of a connection, none of which may be handled.
+    /// Returns whether a throttled connection's queued frames may contain a keep-alive signal that
+    /// cannot be handled yet.
     fn may_hide_life(&self, _frames: &VecDeque<Frame>) -> bool {
         false
     }
-    /// One frame of a connection whose frames are wanted.
+    /// Handles one frame of a connection that is accepting frames.
     fn frame(&mut self, conn: ConnId, frame: Frame, now: Now);
-    /// All frames of one read were handed over. An engine that processes them now finds their bytes in the CPU cache,
-    /// and frees the receive buffer for the next read, which otherwise has to allocate and zero another.
+    /// Called after all frames of one socket read were passed to the engine. Processing them now
+    /// finds their bytes in the CPU cache, and frees the receive buffer so that the next read need
+    /// not allocate and zero another.
     fn end_of_read(&mut self, _now: Now) {}
-    /// The connection is closed.
+    /// Called when a connection has closed.
     fn closed(&mut self, conn: ConnId, now: Now);
     /// Whether the connection can move to another core now.
     fn may_move(&mut self, _conn: ConnId) -> bool {
         false
     }
-    /// Begins to move a connection that [may](Self::may_move). Its id is no longer valid. The `socket` comes out in
-    /// [`NetworkEffects::arrived`] of core `to`.
+    /// Starts moving a connection to core `to`, if [`Self::may_move`] allows it. The connection's
+    /// id becomes invalid. The `socket` reappears in [`NetworkEffects::arrived`] of the destination
+    /// core.
     fn depart(&mut self, _conn: ConnId, _to: CoreId, _socket: Parcel) {}
     /// The pending output; `None` for a closed connection.
     fn output(&mut self, conn: ConnId) -> Option<&mut Self::Out>;
-    /// Some of the output was sent.
+    /// Called after some of a connection's output was sent.
     fn sent(&mut self, conn: ConnId, now: Now);
-    /// The socket took nothing more of the output, or not all of it.
+    /// Called when the socket could not accept all of the connection's pending output.
     fn blocked(&mut self, _: ConnId, _: Now) {}
-    /// Messages of another core, in the order in which it sent them.
+    /// Handles a batch of messages from another core, in the order in which they were sent.
     fn mail(&mut self, from: CoreId, batch: Vec<Self::Message>, now: Now);
 
-    /// Something that [`CoreEngine::next_wakeup`] named is due.
+    /// Runs the timers that are due, as announced by [`CoreEngine::next_wakeup`].
     fn run_timers(&mut self, now: Now);
     /// When [`CoreEngine::run_timers`] is due next, in milliseconds of [`Now::ms`].
     fn next_wakeup(&self) -> Option<u64>;
-    /// All events of this turn were delivered: dispatch, and seal the blocks to write. True if work is left for the
-    /// next turn, which must not wait for an event.
+    /// Finishes an event loop iteration: dispatches messages and seals the blocks to write. Returns
+    /// `true` if work remains, in which case the next iteration must not wait for an event.
     fn end_of_turn(&mut self, now: Now) -> bool;
-    /// Whether the blocks go to a journal without a beat, so that each turn with messages may cost a transaction.
+    /// Returns whether blocks go to a cluster journal that has no fixed write interval, so that
+    /// every event loop iteration with messages may cost a database transaction.
     fn follows_commits(&self) -> bool {
         false
     }
-    /// Clean stop, first part: take nothing new, finish what is in flight.
+    /// Starts a graceful shutdown: accepts no new work, and finishes the work in flight.
     fn shutdown(&mut self);
     /// Whether everything appended to the log is committed and answered.
     fn is_quiet(&self) -> bool;
-    /// Clean stop, last part, when all cores are quiet: write the checkpoints that make the next start quick.
+    /// Completes a graceful shutdown once all cores are idle, by writing the checkpoints that speed
+    /// up the next startup.
     fn checkpoint(&mut self);
 
     /// Moves the effects on sockets and mailboxes into `into`, whose lists are empty.
     fn take_network(&mut self, into: &mut NetworkEffects<Self::Message>);
-    /// The engine's buffers, except the output of connections, which the runtime adds up. Called at the end of each
-    /// turn.
+    /// Returns the memory of the engine's buffers, excluding connection output, which the runtime
+    /// counts itself. Called at the end of each event loop iteration.
     fn buffer_memory(&self) -> Buffers {
         Buffers::default()
     }

@@ -1,4 +1,5 @@
-//! The engine as the loop of a core drives it: connections, frames, timers and turns.
+//! The engine's implementation of the interface that a core's event loop drives: connections,
+//! frames and timers.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -14,7 +15,8 @@ use crate::session::{self, moves};
 use crate::shard::{self, Shard};
 use crate::{ConnId, CoreId, Engine, Message, Now, OutBuf, Parcel, admin};
 
-/// Rounds of dispatch and messages in one turn; what is left is for the next turn.
+/// Maximum rounds of dispatch and message handling per event loop iteration. Remaining work waits
+/// for the next iteration.
 const ROUNDS: usize = 16;
 
 impl CoreEngine for Engine {
@@ -102,8 +104,9 @@ impl CoreEngine for Engine {
     #[inline]
     fn frame(&mut self, conn: ConnId, frame: Frame, now: Now) {
         self.sessions.frame(&mut self.cx, conn, frame, now);
-        // A rate must be able to hold the connection before its next frame. For a topic on another core, the session
-        // holds itself until that core has charged the publish.
+        // Process the publish now, so that a rate limit can throttle the connection before its next
+        // frame. If the topic is on another core, the session pauses itself until that core has
+        // charged the publish.
         if self.cx.rate_limited {
             self.run_messages(now);
         }

@@ -1,35 +1,37 @@
-//! What things are charged to the account of memory, in bytes, and who is charged.
+//! The estimated memory cost of broker objects, in bytes, and the owner that each is charged to.
 //!
-//! The figures are rather too low than too high. The runtime measures the rest, whereas too high a charge would refuse
-//! clients while there is memory.
+//! The estimates are deliberately low. The runtime measures the remainder, whereas an estimate that
+//! is too high would reject clients while memory is still available.
 
 use vela_limiter::{OutOfMemory, Owner};
 use vela_proto::ServerError;
 
-/// A connection without producers and consumers.
+/// Estimated bytes of a connection without producers and consumers.
 pub(crate) const CONNECTION: u64 = 1024;
-/// The kernel's part of a connection, without its buffers.
+/// Estimated kernel memory of a connection, excluding socket buffers.
 pub(crate) const SOCKET: u64 = 4096;
-/// The skipped ids and the chunk mark that deduplication may keep for a producer.
+/// Estimated bytes of the skipped sequence ids and the chunk marker that deduplication may keep for
+/// a producer.
 pub(crate) const SEQUENCE_STATE: u64 = 768;
-/// A producer, without its texts.
+/// Estimated bytes of a producer, excluding its strings.
 pub(crate) const PRODUCER: u64 = 1024;
-/// A consumer, without its texts.
+/// Estimated bytes of a consumer, excluding its strings.
 pub(crate) const CONSUMER: u64 = 2048;
-/// A point of a Key_Shared consumer on the ring of its subscription.
+/// Estimated bytes of one point of a Key_Shared consumer on its subscription's hash ring.
 pub(crate) const RING_POINT: u64 = 16;
-/// A loaded topic, without its texts and subscriptions.
+/// Estimated bytes of a loaded topic, excluding its strings and subscriptions.
 pub const TOPIC: u64 = 2048;
-/// What the first entry adds to a topic.
+/// Estimated bytes by which a topic grows when it stores its first entry.
 pub(crate) const FIRST_ENTRY: u64 = 768;
-/// A subscription of a loaded topic, without its texts.
+/// Estimated bytes of a subscription of a loaded topic, excluding its strings.
 pub const SUBSCRIPTION: u64 = 1024;
-/// A layout that a connection follows, or its place in a group, without the names.
+/// Estimated bytes of a connection's watch on a topic layout, or of its consumer group membership,
+/// excluding names.
 pub(crate) const FOLLOWER: u64 = 512;
-/// What an item of a map or list takes beside its texts.
+/// Estimated bytes of one item in a map or list, excluding its strings.
 pub const ITEM: u64 = 64;
 
-/// Properties or metadata of a client.
+/// Estimates the memory of a list of key-value pairs, such as properties or client metadata.
 pub fn pairs(pairs: &[(String, String)]) -> u64 {
     pairs
         .iter()
@@ -37,12 +39,13 @@ pub fn pairs(pairs: &[(String, String)]) -> u64 {
         .sum()
 }
 
-/// One property, with a value of this length.
+/// Estimates the memory of one property whose value has `length` bytes.
 pub(crate) fn pair(key: &str, length: usize) -> u64 {
     ITEM + (key.len() + length) as u64
 }
 
-/// The tree that parsing a JSON text builds: a node of a map for each object, and a slot for each value.
+/// Estimates the memory of the tree built by parsing a JSON text: a map node per object, and a slot
+/// per value.
 pub fn json_tree(text: &[u8]) -> u64 {
     let cost = |byte: &u8| match byte {
         b'{' => 640,
@@ -63,12 +66,14 @@ pub(crate) fn tenant_of(path: &str) -> &str {
     path.split('/').next().unwrap_or(path)
 }
 
-/// Who is charged for a namespace, topic or schema of this name.
+/// Returns the owner (tenant) that is charged for the memory of a namespace, topic or schema with
+/// this name.
 pub fn owner_of(path: &str) -> Owner {
     Owner::tenant(tenant_of(path))
 }
 
-/// The error for a client. All clients try again after it, and none closes its connection as after `ServiceNotReady`.
+/// Converts an out-of-memory rejection into a client error. All clients retry after
+/// `MetadataError`, and none closes its connection as after `ServiceNotReady`.
 pub(crate) fn refusal(cause: OutOfMemory) -> (ServerError, String) {
     (ServerError::MetadataError, cause.to_string())
 }

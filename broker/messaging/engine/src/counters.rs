@@ -1,4 +1,4 @@
-//! What a core's engine counts.
+//! The counters of a core's engine.
 
 use vela_limiter::HoldCounts;
 
@@ -21,27 +21,27 @@ pub struct Counters {
     pub messages_dropped: u64,
     /// Markers and entries with unreadable metadata, once for each subscription that skipped them.
     pub entries_hidden: u64,
-    /// Bytes that sorts, merges and counts have read.
+    /// Bytes read by background jobs: sorts, merges and recounts of live data.
     pub cleaning_read_bytes: u64,
-    /// Bytes that they have written.
+    /// Bytes written by background sorts and merges.
     pub cleaning_moved_bytes: u64,
-    /// Times that one of them has failed.
+    /// Number of failed sorts, merges and recounts.
     pub merge_errors: u64,
-    /// Searches and reads of sorted entries.
+    /// Number of searches and reads in the on-disk tables of older entries.
     pub cold_reads: u64,
     /// Idle topics that were loaded.
     pub topic_loads: u64,
     /// Snapshots for replicated subscriptions that were completed in time.
     pub snapshots: u64,
-    /// What they have taken together, milliseconds.
+    /// Total duration of the completed replicated subscription snapshots, in milliseconds.
     pub snapshot_ms: u64,
-    /// Those that were not.
+    /// Number of replicated subscription snapshots that timed out.
     pub snapshots_timed_out: u64,
-    /// Acknowledged ids.
+    /// Number of acknowledged message ids.
     pub acks: u64,
     /// SENDs refused.
     pub publish_errors: u64,
-    /// Producers refused because their shard stores nothing.
+    /// Number of producers rejected because their shard cannot store entries.
     pub producers_refused: u64,
     /// Times a log stopped writing.
     pub log_write_errors: u64,
@@ -49,26 +49,26 @@ pub struct Counters {
     pub log_read_errors: u64,
     /// Blocks that were found damaged when they were read.
     pub damaged_blocks: u64,
-    /// Times a topic's rate held a connection.
+    /// Number of times a topic's publish rate limit throttled a connection.
     pub topic_rate_holds: u64,
     /// Connections accepted.
     pub connections_created: u64,
     /// Connections that completed the handshake.
     pub connections_established: u64,
-    /// Connections that ended before that.
+    /// Number of connections that closed before completing the handshake.
     pub connections_failed: u64,
     /// Connections closed.
     pub connections_closed: u64,
     /// Connections that have moved here from another core.
     pub connections_moved: u64,
-    /// Connections closed because of what they sent.
+    /// Number of connections closed for a protocol violation.
     pub protocol_errors: u64,
     /// Commands refused and clients closed for lack of a permission.
     pub unauthorized: u64,
-    /// Confirmed messages that were discarded.
+    /// Counts of messages that were discarded although their producer got a receipt, by reason.
     pub discards: Discards,
-    /// Guarantees that were given up at a bound.
+    /// Counts of guarantees that were dropped because a resource limit was reached, by cause.
     pub lapses: Lapses,
-    /// Holds of this core's connections, and their ends.
+    /// Counts of how often throttling of this core's connections started and ended.
     pub holds: HoldCounts,
 }

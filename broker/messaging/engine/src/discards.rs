@@ -1,8 +1,9 @@
-//! Why a confirmed message is not stored, or leaves a backlog without an acknowledgment of its consumer.
+//! The reasons why a message with a receipt is not stored, or leaves a backlog without being
+//! acknowledged by a consumer.
 
 macro_rules! reasons {
     ($($reason:ident $name:literal $text:literal,)*) => {
-        /// The reason of a discard.
+        /// The reason why a message was discarded.
         #[derive(Copy, Clone, Eq, PartialEq, Debug)]
         pub enum Discard {
             $(#[doc = $text] $reason,)*
@@ -12,14 +13,14 @@ macro_rules! reasons {
             /// All reasons.
             pub const ALL: &[Discard] = &[$(Discard::$reason),*];
 
-            /// Its name in metrics and statistics.
+            /// Returns the reason's name in metrics and statistics.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Discard::$reason => $name,)*
                 }
             }
 
-            /// A clause that explains it.
+            /// Returns a clause that explains the reason to the user.
             pub fn text(self) -> &'static str {
                 match self {
                     $(Discard::$reason => $text,)*
@@ -44,12 +45,12 @@ reasons! {
     NonPersistent "non_persistent" "a non-persistent topic could not deliver them at once",
 }
 
-/// The discards of a topic or a core, by reason.
+/// Counts of the messages that a topic or a core has discarded, by reason.
 #[derive(Clone, Default, Debug)]
 pub struct Discards([u64; Discard::ALL.len()]);
 
 impl Discards {
-    /// How many had this reason.
+    /// Returns the number of messages discarded for `reason`.
     pub fn count(&self, reason: Discard) -> u64 {
         self.0.get(reason as usize).copied().unwrap_or(0)
     }

@@ -1,4 +1,5 @@
-//! The end of `policyGraceMinutes`. It is stored before any core acts on it, so no restart suspends a policy again.
+//! Ends the `policyGraceMinutes` period, during which stored policies are suspended. The end is
+//! persisted before any core acts on it, so a restart cannot suspend a policy again.
 
 use bytes::Bytes;
 use vela_metadata::Table;
@@ -7,10 +8,11 @@ use crate::context::{Context, MetadataRequest, MetadataToken};
 use crate::metadata::grace::GRACE_OVER;
 use crate::time::Now;
 
-/// Between two requests to store the end, milliseconds.
+/// Interval between attempts to persist the end of the grace period, in milliseconds.
 const RETRY_MS: u64 = 10_000;
 
-/// The timer, which only the first core sets. Times are monotonic milliseconds.
+/// The timer for the end of the policy grace period. Only core 0 runs it. Times are monotonic
+/// milliseconds.
 #[derive(Default, Debug)]
 pub(crate) struct Grace {
     started_ms: Option<u64>,
@@ -22,7 +24,7 @@ impl Grace {
         self.ends_ms
     }
 
-    /// The broker has started, or settings or policies have changed.
+    /// Recomputes the end of the grace period, after startup or a change of settings or policies.
     pub(crate) fn configure(&mut self, cx: &Context, now: Now) {
         let started = *self.started_ms.get_or_insert(now.ms);
         let runs = cx.core == 0 && cx.metadata.in_grace();

@@ -1,4 +1,5 @@
-//! Sums over the idle topics of a shard, kept up to date so that no scrape, count or diagnosis visits the topics.
+//! Aggregated statistics of a shard's unloaded (idle) topics. They are maintained incrementally, so
+//! that metrics scrapes, topic counts and diagnosis need not visit each topic.
 
 mod scrapes;
 
@@ -14,17 +15,17 @@ use crate::admin::MetricValues;
 use crate::name::split_stored;
 use crate::watch::{Tally, is_system_topic};
 
-/// Entries from which the backlog of an idle topic is ranked by its size.
+/// Minimum backlog, in entries, at which an unloaded topic is ranked by backlog size.
 pub(crate) const NOTABLE_BACKLOG: u64 = 1000;
 
 type Sums<T = u64> = [T; 8];
 
 #[derive(Debug, Default)]
 struct Namespace {
-    /// Topics, subscriptions, stored bytes, backlog in entries and in bytes, topics whose replicators are behind,
-    /// memory of the records and of packed states.
+    /// Totals in this order: topics, subscriptions, stored bytes, backlog entries, backlog bytes,
+    /// topics with a replication backlog, memory of topic records, memory of packed states.
     sums: Sums,
-    /// Without system topics.
+    /// The namespace's topic count, excluding system topics.
     tally: Tally,
     charges: [Charge; 2],
 }
@@ -37,12 +38,12 @@ impl Namespace {
     }
 }
 
-/// See the module. It moves with its shard.
+/// Per-namespace totals of a shard's unloaded (idle) topics. Moves between cores with the shard.
 #[derive(Debug, Default)]
 pub(crate) struct IdleTotals {
     namespaces: BTreeMap<String, Namespace>,
     notable: BTreeSet<(u64, TopicId)>,
-    /// The other topics with a backlog.
+    /// The topics with a backlog smaller than `NOTABLE_BACKLOG`.
     small: TopicIds,
     /// The topics with a replicator that has a backlog.
     behind: TopicIds,
@@ -56,7 +57,8 @@ fn charges(account: &Account, namespace: &str) -> [Charge; 2] {
         .map(|kind| account.charge(kind, Owner::tenant(tenant), 0))
 }
 
-/// A topic's namespace, and its part of the sums and of the tally there.
+/// Returns a topic's namespace, and the topic's contribution to that namespace's totals and topic
+/// count.
 fn share_of(topic: &IdleTopic) -> (&str, Sums, Tally) {
     let (name, it) = (topic.name(), topic.summary());
     let (namespace, local) = split_stored(name);
@@ -83,7 +85,7 @@ impl IdleTotals {
         this
     }
 
-    /// From now on the records are charged to their tenants.
+    /// Starts charging the memory of unloaded topics to their tenants in `account`.
     pub(crate) fn charge_to(&mut self, account: &Account) {
         for (name, namespace) in &mut self.namespaces {
             namespace.charges = charges(account, name);
@@ -148,7 +150,8 @@ impl IdleTotals {
         (self.namespaces.iter()).map(|(name, it)| (name.as_str(), it.tally))
     }
 
-    /// The sums at the end of a scrape.
+    /// Returns the per-namespace metrics of unloaded topics at the end of a scrape, adjusted by the
+    /// scrape's corrections.
     pub(crate) fn metrics(
         &self,
         mut all: Corrections,
@@ -186,12 +189,14 @@ impl IdleTotals {
         })
     }
 
-    /// The topics with a backlog: the notable ones, the largest first, and then the others.
+    /// Returns the unloaded topics with a backlog: large backlogs first in descending order, then
+    /// the small backlogs.
     pub(crate) fn largest_backlogs(&self) -> impl Iterator<Item = TopicId> {
         (self.notable.iter().rev().map(|(_, id)| *id)).chain(&self.small)
     }
 
-    /// Whether these are the sums of `topics`. It visits them all, so it is for tests.
+    /// Returns whether these totals match `topics`. This visits every topic, so it is meant for
+    /// tests.
     pub(crate) fn agrees_with(&self, topics: &IdleTopics) -> bool {
         let other = Self::of(topics);
         let sums = |it: &Namespace| it.sums;

@@ -1,5 +1,5 @@
-//! Writes to the metadata store that nobody waits for. A writer sees the outcome as a change of the key, and writes
-//! again if none comes.
+//! Fire-and-forget writes to the metadata store. The writer observes success as a change of the
+//! key, and retries if no change arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,10 +8,11 @@ use vela_base::invariant::broken;
 
 use crate::context::{Context, MetadataRequest, MetadataToken};
 
-/// Such writes that a core has under way. Further ones are left out, and their writers try again.
+/// Maximum number of fire-and-forget metadata writes in flight per core. Further writes are
+/// skipped, and their writers retry.
 const MAX_KEY_WRITES: usize = 1024;
 
-/// The writes that are under way.
+/// The fire-and-forget metadata writes that are in flight.
 #[derive(Default)]
 pub(crate) struct KeyWrites {
     by_token: BTreeMap<u64, String>,
@@ -19,13 +20,14 @@ pub(crate) struct KeyWrites {
 }
 
 impl KeyWrites {
-    /// The number of writes of other keys than this one.
+    /// Returns the number of writes in flight, excluding any write of `key`.
     pub(crate) fn beside(&self, key: &str) -> usize {
         self.keys.len() - usize::from(self.keys.contains(key))
     }
 }
 
-/// Creates a key that is absent, or with `None` deletes it. Does nothing while a write of the key is under way.
+/// Creates a metadata key if it is absent, or deletes the key if `value` is `None`. Does nothing
+/// while a write of the key is in flight.
 pub(crate) fn write(cx: &mut Context, key: String, value: Option<Bytes>) {
     if cx.key_writes.keys.len() >= MAX_KEY_WRITES || !cx.key_writes.keys.insert(key.clone()) {
         return;
@@ -40,7 +42,7 @@ pub(crate) fn write(cx: &mut Context, key: String, value: Option<Bytes>) {
     });
 }
 
-/// The store has answered a write.
+/// Handles the metadata store's response to a fire-and-forget write.
 pub(crate) fn done(cx: &mut Context, token: u64, error: Option<String>) {
     let Some(key) = cx.key_writes.by_token.remove(&token) else {
         return broken!("the metadata store answers write {token}, which is unknown");

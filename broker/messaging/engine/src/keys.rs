@@ -12,9 +12,9 @@ use slab::Slab;
 
 use crate::client::ShardId;
 
-/// A slot of a [`Table`].
+/// A typed key that identifies a slot of a [`Table`].
 pub(crate) trait Key: Copy + Eq + Ord + Debug {
-    /// The key of a slot. If the type has generations, it finds nothing until it is given one.
+    /// Creates the key of a slot. A generational key matches no item until its generation is set.
     fn new(slot: u32) -> Self;
 
     /// The key's slot.
@@ -76,17 +76,21 @@ macro_rules! generational_keys {
 }
 
 slot_keys! {
-    /// A session of a core. What outlives a session holds a `SessionRef`, which adds a generation.
+    /// Identifies a session on a core. Code that may outlive the session uses a `SessionRef`
+    /// instead, which adds a generation.
     SessionKey;
-    /// A consumer of a subscription. Only that subscription stores it, once for each pending ack, so it stays small.
+    /// Identifies a consumer within its subscription. The key is kept small because it is stored
+    /// once per pending ack.
     ConsumerKey;
     /// A resource group that a core knows. Groups are never removed.
     GroupKey;
-    /// A connection in the pool of output. It stays for as long as it has consumers on the core.
+    /// Identifies a connection in the output memory pool. Valid while the connection has consumers
+    /// on the core.
     OutletKey;
-    /// A tenant in the pool of output, for as long as it has consumers on the core.
+    /// Identifies a tenant in the output memory pool. Valid while the tenant has consumers on the
+    /// core.
     TenantKey;
-    /// The consumers of a subscription that have equal filters.
+    /// Identifies a group of a subscription's consumers that have identical filters.
     FilterKey;
 }
 
@@ -99,17 +103,17 @@ generational_keys! {
     ProducerKey;
 }
 
-/// A topic of a core.
+/// Identifies a loaded topic on a core, by shard and slot.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub(crate) struct TopicKey {
     pub(crate) shard: ShardId,
     pub(crate) slot: TopicSlot,
 }
 
-/// Items by the keys that the table gives them. Slots are reused.
+/// A slab of items, indexed by typed keys that the table assigns. Slots are reused.
 #[derive(Clone, Debug)]
 pub(crate) struct Table<K, T> {
-    /// Each with its generation.
+    /// The items, each with the generation of its slot.
     items: Slab<(u32, T)>,
     last_generation: u32,
     keys: PhantomData<K>,
@@ -130,11 +134,12 @@ fn key_of<K: Key>(slot: usize, generation: u32) -> K {
 }
 
 impl<K: Key, T> Table<K, T> {
-    /// Inserts an item that knows its own key.
+    /// Inserts an item built by a closure that receives the item's new key.
     pub(crate) fn insert_with(&mut self, item: impl FnOnce(K) -> T) -> K {
         self.last_generation = self.last_generation.checked_add(1).unwrap_or(1);
         if self.items.capacity() == 0 {
-            // A vector would begin with room for four, and most topics have one subscription and one producer.
+            // Reserve exactly one slot: a vector would start with capacity for four, and most
+            // topics have one subscription and one producer.
             self.items.reserve_exact(1);
         }
         let entry = self.items.vacant_entry();
@@ -152,26 +157,27 @@ impl<K: Key, T> Table<K, T> {
         self.items.try_remove(key.slot()).map(|(_, item)| item)
     }
 
-    /// Frees the slots after the last item. Generations go on.
+    /// Frees the unused slots after the last item. The generation counter is not reset.
     pub(crate) fn shrink(&mut self) {
         self.items.shrink_to_fit();
     }
 
-    /// The item of a key that may have outlived it.
+    /// Returns the item for `key`, or `None` if the item has been removed.
     #[inline]
     pub(crate) fn find(&self, key: K) -> Option<&T> {
         let (generation, item) = self.items.get(key.slot())?;
         (key.with_generation(*generation) == key).then_some(item)
     }
 
-    /// See [`find`](Self::find).
+    /// Mutable variant of [`find`](Self::find).
     #[inline]
     pub(crate) fn find_mut(&mut self, key: K) -> Option<&mut T> {
         let (generation, item) = self.items.get_mut(key.slot())?;
         (key.with_generation(*generation) == key).then_some(item)
     }
 
-    /// The item in a slot, for a scan that takes several turns.
+    /// Returns the item in a slot regardless of generation, for scans that span several event loop
+    /// iterations.
     pub(crate) fn at_slot(&self, slot: usize) -> Option<&T> {
         self.items.get(slot).map(|(_, item)| item)
     }

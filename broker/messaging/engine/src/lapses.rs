@@ -1,6 +1,8 @@
-//! Lapses: where reaching a bound gives up a guarantee, instead of making a client wait or refusing it.
+//! Lapses: cases where reaching a resource limit drops a guarantee, instead of throttling or
+//! rejecting a client.
 //!
-//! Each one is counted, and a core logs one line a minute for each cause. `docs/internals/bounds.md` lists the causes.
+//! Every lapse is counted, and a core logs at most one line per minute for each cause.
+//! `docs/internals/bounds.md` lists the causes.
 
 use std::fmt::Arguments;
 
@@ -9,29 +11,29 @@ use crate::time::Now;
 /// The least time between two log lines about one cause, milliseconds.
 const QUIET_MS: u64 = 60_000;
 
-/// Why a guarantee was given up.
+/// The reason why the broker dropped a guarantee at a resource limit.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 #[non_exhaustive]
 pub enum Lapse {
-    /// Deduplication has replaced a producer before its timeout.
+    /// Deduplication evicted a producer's state before its inactivity timeout.
     DeduplicationProducers,
     /// A replicated message names a producer that deduplication cannot remember.
     DeduplicationOrigin,
-    /// A client has named a transaction whose outcome is forgotten.
+    /// A client referred to a transaction whose outcome is no longer stored.
     TransactionOutcomes,
     /// A Shared subscription has forgotten which consumer has the first chunks of a message.
     ChunkedMessages,
     /// A connection has forgotten producers that the broker closed a moment ago.
     ClosedProducers,
-    /// A subscribe rate has forgotten a consumer within its period.
+    /// The subscribe rate limiter evicted a consumer's state before its period ended.
     SubscribeRates,
-    /// A pass of compaction has kept batches unopened.
+    /// Compaction kept batches whole because it could not unpack them.
     CompactionBatches,
     /// A consumer has acknowledged a message because it could not unpack it.
     DiscardedMessages,
     /// A client has named a message id of another region as its position.
     ForeignIds,
-    /// A redelivery was not counted, for lack of memory or of room on the disk.
+    /// A redelivery was not counted, for lack of memory or disk space.
     RedeliveryCounts,
     /// A replicated entry is older than what the topic remembers of its source, and may be stored twice.
     ReplicationHistory,
@@ -122,7 +124,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// Counts a lapse. True if it is to be logged.
+    /// Counts one occurrence. Returns `true` if it should be logged, which is rate-limited.
     fn add(&mut self, now_ms: u64) -> bool {
         self.count += 1;
         let logs = now_ms >= self.quiet_until_ms;
@@ -133,24 +135,26 @@ impl Tally {
     }
 }
 
-/// The lapses of one core since the start.
+/// Counts, by cause, how often one core has dropped a guarantee at a resource limit since startup.
 #[derive(Clone, Default, Debug)]
 pub struct Lapses([Tally; Lapse::ALL.len()]);
 
 impl Lapses {
-    /// How many had this cause.
+    /// Returns the number of occurrences of this cause.
     pub fn count(&self, lapse: Lapse) -> u64 {
         self.0.get(lapse as usize).map_or(0, |tally| tally.count)
     }
 
-    /// Counts a lapse, and logs whom it concerns unless its cause was just logged.
+    /// Counts a dropped guarantee, and logs the affected `subject` unless the same cause was logged
+    /// recently.
     #[cold]
     pub(crate) fn report(&mut self, lapse: Lapse, subject: Arguments<'_>, now: Now) {
         let Some(tally) = self.0.get_mut(lapse as usize) else {
             return vela_base::broken!("{lapse:?} is not among all causes");
         };
         if tally.add(now.ms) {
-            // As a string the subject is escaped. It has names that clients chose.
+            // Log the subject as a string so that it is escaped, because it contains client-chosen
+            // names.
             let ((cause, text), subject) = (lapse.texts(), subject.to_string());
             tracing::warn!(cause, subject, total = tally.count, "{text}");
         }

@@ -92,7 +92,7 @@ use vela_log::sorted::Done;
 use vela_log::wal::{OffloadState, Segment, Space, WalError};
 use vela_metadata::Table;
 
-/// One core's broker.
+/// The broker logic of one core: its sessions, shards and topics, without any IO.
 pub struct Engine {
     cx: Context,
     sessions: Sessions,
@@ -100,13 +100,13 @@ pub struct Engine {
     schemas: Registry,
     groups: Groups,
     peers: Box<Peers>,
-    /// When the engine next looks at the account of memory, monotonic milliseconds.
+    /// Time of the next check of the memory account, in monotonic milliseconds.
     memory_check: u64,
-    /// See [`CoreEngine::take_work`].
+    /// The work units done since the last call of [`CoreEngine::take_work`].
     work: usize,
 }
 
-/// The least time between two looks at the account of memory, milliseconds.
+/// Minimum interval between two checks of the memory account, in milliseconds.
 const MEMORY_CHECK_MS: u64 = 10;
 
 impl Engine {
@@ -126,7 +126,8 @@ impl Engine {
         self.cx.announce_shards();
     }
 
-    /// Applies settings that were changed at run time. Connections that an old limit holds are checked at once.
+    /// Applies dynamically changed settings. Connections throttled by an old limit are re-evaluated
+    /// immediately.
     pub fn configure(&mut self, settings: Arc<Settings>, now: Now) {
         if settings.authorizer != self.cx.settings.authorizer {
             self.sessions.permissions_changed(&self.cx);
@@ -139,20 +140,21 @@ impl Engine {
         self.host.apply_policies(&mut self.cx, now);
     }
 
-    /// A checkpoint could not be written. It is tried again when the log has grown some more.
+    /// Handles a failed checkpoint write. The checkpoint is retried after the log has grown
+    /// further.
     pub fn checkpoint_failed(&mut self, shard: ShardId, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.checkpoint_failed(cx)
         });
     }
 
-    /// A shard's log wants a checkpoint.
+    /// Handles a request from a shard's log for a checkpoint.
     pub fn checkpoint_due(&mut self, shard: ShardId, now: Now) {
         self.host
             .notify(&mut self.cx, shard, now, |shard, _| shard.checkpoint_due());
     }
 
-    /// The stored data has this format from now on, also the shards that arrive later.
+    /// Raises the storage format version for all shards, including shards that arrive later.
     pub fn format_raised(&mut self, to: vela_log::Format, now: Now) {
         if self.cx.format < Some(to) {
             self.cx.format = Some(to);
@@ -160,15 +162,16 @@ impl Engine {
         }
     }
 
-    /// Blocks of a shard up to `upto` are committed; those up to `synced` survive a loss of power.
+    /// Reports that a shard's blocks up to `upto` are committed, and that the blocks up to `synced`
+    /// would survive a power loss.
     pub fn committed(&mut self, shard: ShardId, upto: u64, synced: u64, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.committed(cx, upto, synced)
         });
     }
 
-    /// The busy shards of the core share a window of bytes on their way to the disk. Each shard writes a short block
-    /// at most once in the interval.
+    /// Sets the pacing of disk writes. The busy shards share `window_bytes` in flight, and each
+    /// shard writes at most one small block per `interval_ms`.
     pub fn pace_writes(&mut self, window_bytes: usize, busy_shards: usize, interval_ms: u64) {
         self.cx.window.set_disk_window(window_bytes as u64);
         self.cx
@@ -176,14 +179,14 @@ impl Engine {
             .set_pace(window_bytes / busy_shards.max(1), interval_ms);
     }
 
-    /// The room for a shard's log has changed.
+    /// Handles a change in the disk space available to a shard's log.
     pub fn space_changed(&mut self, shard: ShardId, space: Space, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.set_space(cx, space)
         });
     }
 
-    /// A shard's log reports on offloading.
+    /// Handles an offload progress report from a shard's log.
     pub fn offload_changed(&mut self, shard: ShardId, state: OffloadState, now: Now) {
         self.host.notify(&mut self.cx, shard, now, |shard, cx| {
             shard.offload_changed(cx, state)
@@ -224,7 +227,8 @@ impl Engine {
         });
     }
 
-    /// The answer to a metadata request: `Ok(false)` = the expected version was not there.
+    /// Handles the result of a metadata write. `Ok(false)` means that the key did not have the
+    /// expected version.
     pub fn metadata_done(
         &mut self,
         token: MetadataToken,
@@ -255,8 +259,9 @@ impl Engine {
         }
     }
 
-    /// The value of a metadata key and its version; `Ok(None)` if there is none. Changes that the store made before the
-    /// read were announced earlier, by [`Engine::metadata_changed`].
+    /// Handles the result of a metadata read: the value and its version, or `Ok(None)` if the key
+    /// is missing. Changes made before the read have already been reported through
+    /// [`Engine::metadata_changed`].
     pub fn metadata_read(
         &mut self,
         token: u64,
@@ -266,7 +271,7 @@ impl Engine {
         self.schemas.read_done(&mut self.cx, token, result, now);
     }
 
-    /// The keys of metadata that begin with the prefix that a shard has asked for.
+    /// Handles the result of a shard's request to list the metadata keys with a prefix.
     pub fn metadata_listed(
         &mut self,
         shard: ShardId,
@@ -279,7 +284,8 @@ impl Engine {
         });
     }
 
-    /// The answer to [`Effects::metadata_sync`]. `is_current`: all cores have every change that the store had when it was asked.
+    /// Handles the result of [`Effects::metadata_sync`]. `is_current` means that all cores have
+    /// every change the store had at the time of the request.
     pub fn metadata_synced(&mut self, is_current: bool) {
         self.cx.metadata_sync.end(is_current);
     }
@@ -319,7 +325,7 @@ impl Engine {
         for name in growing.iter().flatten() {
             self.host.retry_openings(&mut self.cx, name, None);
         }
-        // Sessions that follow a deleted topic get no new layout.
+        // Sessions that watch a deleted topic are not sent a new layout.
         let after = partitions(&self.cx);
         if let Some(topic) = &topic
             && after.is_some()
@@ -333,7 +339,7 @@ impl Engine {
         }
     }
 
-    /// Makes buffers and caches follow the account of memory.
+    /// Resizes buffers and caches to fit the currently available memory.
     #[inline(never)]
     fn give_way(&mut self, now: Now) {
         self.memory_check = now.ms + MEMORY_CHECK_MS;
@@ -345,7 +351,8 @@ impl Engine {
     }
 
     fn run_messages(&mut self, now: Now) {
-        // Bounded by what the turn's events brought: a message leads to answers, never to itself.
+        // This loop terminates: a message only produces responses and never itself, so the work is
+        // bounded by this iteration's events.
         while let Some(message) = self.cx.local.pop_front() {
             self.work += 1;
             match message {
@@ -417,20 +424,22 @@ impl Engine {
         self.cx.answer(responder, answer);
     }
 
-    /// The permit accounts of all consumers. An error says what does not add up: balances, totals, pending acks, ready
-    /// lists, timers of closed sessions. It examines everything, so it is for tests.
+    /// Checks the engine's invariants, and returns the permit accounting of all consumers. An error
+    /// describes an inconsistency in balances, totals, pending acks, ready lists or timers of
+    /// closed sessions. This examines all state, so it is meant for tests.
     pub fn audit(&self) -> Result<Vec<ConsumerAccount>, String> {
         self.sessions.audit()?;
         self.host.audit(&self.cx)
     }
 
-    /// The effects of the turn.
+    /// Returns the effects produced in the current event loop iteration.
     pub fn effects(&mut self) -> &mut Effects {
         &mut self.cx.effects
     }
 }
 
-/// The topics that a changed policy with this key concerns. A resource group and the grace period may concern any.
+/// Returns the topics affected by a change of this policy key. A resource group or the grace period
+/// may affect any topic.
 fn scope_of(key: &str) -> Scope {
     match (Table::Namespace.name(key), Table::TopicPolicies.topic(key)) {
         (Some(namespace), _) => Scope::namespace(namespace),

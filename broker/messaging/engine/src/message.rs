@@ -35,16 +35,16 @@ use super::schema::request::{Decided, SchemaRequest};
 use super::watch::{Tally, is_system_topic};
 use vela_log::Position;
 
-/// One SEND, as its answer names it.
+/// Identifies a SEND command, with the fields that its receipt or error needs.
 #[derive(Copy, Clone, Debug)]
 pub struct SendId {
     /// The SEND's producer.
     pub client: ClientRef,
     /// The (lowest) sequence id.
     pub sequence_id: u64,
-    /// The highest one of a batch, if the client named it.
+    /// The highest sequence id of a batch, if the client supplied it.
     pub highest_sequence_id: Option<u64>,
-    /// The bytes of its entry, which count against the session until it is answered.
+    /// The entry's size in bytes, which counts against the session's limit until the SEND is answered.
     pub bytes: u32,
     /// The kind that the SEND declares.
     pub kind: SendKind,
@@ -66,31 +66,33 @@ pub enum SendKind {
     Message,
     /// A part of a message that is too large for one entry.
     Chunk,
-    /// Not for consumers.
+    /// A marker message, which is not delivered to consumers.
     Marker,
 }
 
-/// One acknowledged id.
+/// One acknowledged message id.
 #[derive(Debug, Clone)]
 pub struct AckedId {
-    /// The entry.
+    /// The position of the acknowledged entry.
     pub position: Position,
-    /// For a part of a batch: bit 1 = still not acknowledged. Empty = the whole entry.
+    /// The ack set of a partly acknowledged batch, in which a set bit means still unacknowledged. Empty means the whole
+    /// entry.
     pub ack_set: Vec<i64>,
 }
 
-/// Some ids of a long ACK.
+/// One part of a large ACK command that is processed in several steps.
 #[derive(Debug)]
 pub struct AckPart {
-    /// In the order in which they were sent.
+    /// The acknowledged message ids, in the order in which they were sent.
     pub ids: Vec<AckedId>,
-    /// If not, the session holds itself for [`Reason::PublishCharge`]: to be released once.
+    /// Whether this is the last part. Otherwise the session has paused itself for [`Reason::PublishCharge`], and the
+    /// receiver must release it once.
     pub is_last: bool,
-    /// Only the last part has it.
+    /// The ACK's request id, set only in the last part.
     pub request_id: Option<u64>,
 }
 
-/// Where SEEK goes.
+/// The target of a SEEK command.
 #[derive(Debug, Clone)]
 pub enum SeekTarget {
     /// The next message is this entry; the set says which of its messages are already acknowledged (bit 0).
@@ -102,17 +104,17 @@ pub enum SeekTarget {
 /// One entry on its way to a consumer.
 #[derive(Debug)]
 pub struct Delivery {
-    /// The entry.
+    /// The position of the delivered entry.
     pub position: Position,
     /// Index of the topic in its partitioned topic, or -1.
     pub partition: i32,
-    /// How often it was handed out before.
+    /// Number of times the entry was delivered before.
     pub redelivery_count: u32,
     /// Messages of the batch that are still to be delivered (bit 1); empty = all.
     pub ack_set: Vec<i64>,
     /// The consumer's redelivery epoch, if it has one.
     pub epoch: Option<u64>,
-    /// What the delivery costs, fixed once (PIP-491).
+    /// Number of permits that the delivery consumes, computed once at dispatch (PIP-491).
     pub permits: u32,
     /// The stored bytes.
     pub data: Bytes,
@@ -121,15 +123,16 @@ pub struct Delivery {
 /// One SEND on its way to its topic.
 #[derive(Debug)]
 pub struct Publish {
-    /// How its answer names it.
+    /// The SEND's identity, which is echoed in its receipt or error.
     pub send: SendId,
-    /// Messages in it, as rates count them.
+    /// Number of messages in the SEND, as counted by rate limits.
     pub num_messages: u32,
-    /// The session holds itself for [`Reason::PublishCharge`] until the publish is charged: to be released once.
+    /// Whether the session has paused itself for [`Reason::PublishCharge`] until the publish is charged. The receiver
+    /// must release it once.
     pub awaits: bool,
     /// The SEND's topic is non-persistent, and too many such SENDs of the connection are unanswered: it is dropped, with a receipt.
     pub surplus: bool,
-    /// The session has refused the SEND. The error takes its turn among the receipts.
+    /// The error, if the session has rejected the SEND. The error is sent in order with the producer's receipts.
     pub refused: Option<Refusal>,
     /// The transaction that the SEND names.
     pub txn: Option<Box<NamedTransaction>>,
@@ -140,7 +143,7 @@ pub struct Publish {
 /// The receipt of a committed SEND.
 #[derive(Copy, Clone, Debug)]
 pub struct Receipt {
-    /// The SEND.
+    /// The SEND that this receipt answers.
     pub send: SendId,
     /// The entry's position; -1:-1 for a duplicate.
     pub position: Position,
@@ -152,13 +155,13 @@ pub type Refusal = (ServerError, &'static str);
 /// A message within the engine, on the same core or to another one.
 #[derive(Debug)]
 pub enum Message {
-    /// A command of a producer or consumer, to the shard of its topic.
+    /// A command of a producer or consumer, addressed to the shard of its topic.
     Topic(ShardId, ToTopic),
-    /// Anything else for one shard.
+    /// Any other request or response for one shard.
     Shard(ShardId, ToShard),
-    /// To a session.
+    /// A message for a session.
     Session(ToSession),
-    /// To a core as a whole.
+    /// A message for a core as a whole.
     Core(ToCore),
 }
 
@@ -178,38 +181,38 @@ impl From<ToCore> for Message {
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is; its fields are the protocol's.
 pub enum ToTopic {
-    /// PRODUCER.
+    /// A PRODUCER command, which opens a producer.
     OpenProducer {
         client: ClientRef,
         open: Box<OpenProducer>,
     },
-    /// Consecutive SENDs of one producer, which share their lookups.
+    /// Consecutive SENDs of one producer, batched so that the topic and producer are looked up only once.
     Publish {
         client: ClientRef,
         run: Vec<Publish>,
     },
-    /// CLOSE_PRODUCER, or the connection is gone (no request).
+    /// A CLOSE_PRODUCER command, or a closed connection if `request_id` is `None`.
     CloseProducer {
         client: ClientRef,
         request_id: Option<u64>,
     },
     /// An open producer has lost its permission.
     RevokeProducer { client: ClientRef },
-    /// SUBSCRIBE.
+    /// A SUBSCRIBE command, which opens a consumer.
     OpenConsumer {
         client: ClientRef,
         open: Box<OpenConsumer>,
     },
-    /// FLOW.
+    /// A FLOW command, which grants permits.
     Flow { client: ClientRef, permits: u32 },
-    /// ACK.
+    /// An ACK command.
     Ack {
         client: ClientRef,
         ids: Vec<AckedId>,
         cumulative: bool,
         request_id: Option<u64>,
     },
-    /// A part of a long individual ACK.
+    /// One part of a large individual ACK that is processed in several steps.
     AckPart {
         client: ClientRef,
         part: Box<AckPart>,
@@ -226,26 +229,26 @@ pub enum ToTopic {
         ids: Option<Vec<Position>>,
         epoch: Option<u64>,
     },
-    /// UNSUBSCRIBE.
+    /// An UNSUBSCRIBE command.
     Unsubscribe {
         client: ClientRef,
         request_id: u64,
         force: bool,
     },
-    /// CLOSE_CONSUMER, or the connection is gone (no request).
+    /// A CLOSE_CONSUMER command, or a closed connection if `request_id` is `None`.
     CloseConsumer {
         client: ClientRef,
         request_id: Option<u64>,
     },
-    /// SEEK.
+    /// A SEEK command.
     Seek {
         client: ClientRef,
         request_id: u64,
         target: SeekTarget,
     },
-    /// GET_LAST_MESSAGE_ID.
+    /// A GET_LAST_MESSAGE_ID command.
     LastMessageId { client: ClientRef, request_id: u64 },
-    /// CONSUMER_STATS.
+    /// A CONSUMER_STATS command.
     ConsumerStats { client: ClientRef, request_id: u64 },
     /// The next ACK is for an entry that the client could not read, and for which it returns a single permit.
     Discarded { client: ClientRef, at: Position },
@@ -277,7 +280,8 @@ impl ToTopic {
         }
     }
 
-    /// The weight of a waiting command: one, plus its ids and ack set words, or its further SENDs.
+    /// Returns the command's weight for queue limits: one, plus its message ids and ack set words, or its additional
+    /// SENDs.
     pub fn weight(&self) -> usize {
         let more = match self {
             ToTopic::Publish { run, .. } => run.len().saturating_sub(1),
@@ -308,18 +312,18 @@ impl ToTopic {
     }
 }
 
-/// Whether a topic is there: the answer to [`ToShard::FindTopic`].
+/// The response to [`ToShard::FindTopic`], which says whether a topic exists.
 #[derive(Debug)]
 pub struct TopicExists {
     /// The session that asked.
     pub session: SessionRef,
     /// The request that needs the answer.
     pub lookup: Lookup,
-    /// The topic.
+    /// The topic that was looked up.
     pub topic: TopicName,
-    /// The topic is there.
+    /// Whether the topic exists.
     pub exists: bool,
-    /// The topic's namespace has no room for the partitions that a first use would make.
+    /// Whether auto-creating the topic's partitions would exceed the namespace's topic limit.
     pub full: bool,
 }
 
@@ -338,16 +342,17 @@ pub enum ToSession {
         error: ServerError,
         message: &'static str,
     },
-    /// A SEND came for a producer that is not there. It gets no answer.
+    /// A SEND arrived for an unknown producer. The client gets no response.
     NoSuchProducer { send: SendId },
-    /// A SEND came while its shard was leaving the core. It gets no answer: its producer is closed next, and the client sends it again.
+    /// A SEND arrived while its shard was leaving the core. The client gets no response: its producer is closed next,
+    /// and the client resends the message.
     SendIgnored { send: SendId },
     /// MESSAGEs for one consumer, in order.
     Deliver {
         client: ClientRef,
         run: Vec<Delivery>,
     },
-    /// ACK_RESPONSE.
+    /// The result of an ACK, to be sent as ACK_RESPONSE.
     Acked {
         client: ClientRef,
         request_id: u64,
@@ -365,21 +370,21 @@ pub enum ToSession {
     },
     /// The peer cannot be served: close its connection.
     Disconnect { session: SessionRef },
-    /// Other connections wait for the memory of the session's output.
+    /// Other connections are waiting for the memory that this session's pending output occupies.
     OutputWanted { session: SessionRef },
     /// Send a PING, and report whether the peer shows a sign of life.
     Probe { session: SessionRef, asker: Prober },
-    /// Hold the connection for a reason, until as many [`ToSession::Release`]s.
+    /// Throttles the connection for a reason, until a matching [`ToSession::Release`] arrives.
     Hold { session: SessionRef, reason: Reason },
-    /// Takes one [`ToSession::Hold`] back.
+    /// Undoes one [`ToSession::Hold`] with the same reason.
     Release { session: SessionRef, reason: Reason },
     /// Answer to [`ToShard::FindTopic`].
     TopicExists(TopicExists),
-    /// The same if the topic's owner cannot be asked, and why.
+    /// The response to [`ToShard::FindTopic`] if the topic's owner cannot be reached, with the error message.
     TopicUnknown(Box<(TopicExists, String)>),
     /// A shard's answer to a lookup that creates its topic.
     Defined(Box<(DefiningLookup, Answer)>),
-    /// What a member of a group reads from now on; `request_id` = answer this.
+    /// A new segment assignment for a consumer group member. If `request_id` is set, this answers that request.
     Assigned {
         client: ClientRef,
         request_id: Option<u64>,
@@ -390,7 +395,7 @@ pub enum ToSession {
         session: SessionRef,
         names: Vec<Arc<str>>,
     },
-    /// The cluster has no whole list of topics at present, and why.
+    /// The cluster cannot produce a complete topic list at the moment. Holds the error message.
     NoTopics { session: SessionRef, text: String },
     /// The answer to a request that the session has made for a transaction.
     Transaction {
@@ -398,7 +403,7 @@ pub enum ToSession {
         call: u64,
         answer: Box<Answer>,
     },
-    /// The answer to the GET_SCHEMA or GET_OR_CREATE_SCHEMA that the session's frames wait for.
+    /// The response to a GET_SCHEMA or GET_OR_CREATE_SCHEMA that blocks the session's further frames.
     SchemaAnswer {
         session: SessionRef,
         command: Box<BaseCommand>,
@@ -422,7 +427,7 @@ pub enum ClientEvent {
         schema_version: Option<u64>,
         topic_epoch: Option<u64>,
     },
-    /// The producer waits for its turn; [`ClientEvent::ProducerOpened`] follows, or a refusal.
+    /// The producer is queued for exclusive access. [`ClientEvent::ProducerOpened`] or a rejection follows.
     ProducerQueued { request_id: u64, name: String },
     /// The producer was refused.
     ProducerRefused {
@@ -430,7 +435,8 @@ pub enum ClientEvent {
         error: ServerError,
         message: String,
     },
-    /// Everything the producer had sent is answered, and it is gone. `request_id` = answer this; `by_broker` = tell the client.
+    /// The producer is closed, and all its SENDs are answered. `request_id` is the request to answer, if any;
+    /// `by_broker` means that the client must be notified.
     ProducerClosed {
         request_id: Option<u64>,
         by_broker: bool,
@@ -443,24 +449,26 @@ pub enum ClientEvent {
         error: ServerError,
         message: String,
     },
-    /// The consumer is gone. `request_id` = answer this; `by_broker` = tell the client.
+    /// The consumer is closed. `request_id` is the request to answer, if any; `by_broker` means that the client must be
+    /// notified.
     ConsumerClosed {
         request_id: Option<u64>,
         by_broker: bool,
     },
-    /// The consumer has everything that a finished topic has.
+    /// The consumer has reached the end of a terminated topic.
     EndOfTopic,
-    /// The producer is not opened: its topic continues on another cluster.
+    /// The producer was not opened, because its topic has migrated to another cluster.
     ProducerMigrated {
         request_id: u64,
         to: Arc<NewCluster>,
     },
-    /// The same for a consumer. Without `request_id` it is open, and has nothing left here.
+    /// The consumer's topic has migrated to another cluster. Without `request_id`, the consumer is already open and has
+    /// no backlog left here.
     ConsumerMigrated {
         request_id: Option<u64>,
         to: Arc<NewCluster>,
     },
-    /// ACTIVE_CONSUMER_CHANGE.
+    /// The consumer became active or inactive, to be sent as ACTIVE_CONSUMER_CHANGE.
     ActiveConsumerChange { active: bool },
 }
 
@@ -476,14 +484,14 @@ pub enum ToShard {
         lookup: Lookup,
         topic: TopicName,
     },
-    /// GET_OR_CREATE_SCHEMA, by way of the topic: it must exist.
+    /// A GET_OR_CREATE_SCHEMA request, routed through the topic's shard to check that the topic exists.
     SchemaOfTopic {
         topic: TopicName,
         request: Box<SchemaRequest>,
     },
     /// The registry's decision about the schema of a producer or consumer.
     SchemaDecided { client: ClientRef, decided: Decided },
-    /// The answer to a request that one of its topics has made for a transaction.
+    /// The response to a transaction request that one of the shard's topics has sent.
     Transaction(Box<TopicAnswer>),
     /// A request of the admin API, or about a transaction, that concerns this shard alone.
     Admin {
@@ -492,17 +500,17 @@ pub enum ToShard {
     },
 }
 
-/// Which topics are listed.
+/// The namespace and domains that a topic listing covers.
 #[derive(Clone, Debug)]
 pub struct ListScope {
-    /// `tenant/namespace`.
+    /// The namespace to list, as `tenant/namespace`.
     pub namespace: String,
-    /// The domains, in the order of the list.
+    /// The topic domains to list, in listing order.
     pub domains: &'static [Domain],
 }
 
 impl ListScope {
-    /// Those of a namespace's topics that a client is shown: none of other domains, and no system topics.
+    /// Filters a namespace's topic names for a client, dropping system topics and topics of other domains.
     pub(crate) fn select(&self, names: Vec<String>) -> Vec<Arc<str>> {
         let prefixes = self.domains.iter().map(|it| it.prefix(&self.namespace));
         let prefixes: Vec<String> = prefixes.collect();
@@ -547,30 +555,31 @@ pub enum ToCore {
         session: SessionRef,
         scope: ListScope,
     },
-    /// The page after a full one that has ended with this name.
+    /// Requests the next page of topics, after a full page that ended with this name.
     ListMoreTopics(SessionRef, Box<(ListScope, Arc<str>)>),
-    /// How many topics of a namespace another core has now.
+    /// Announces another core's current number of topics in a namespace.
     TopicCount {
-        /// The core.
+        /// The core that announces its count.
         from: CoreId,
-        /// The namespace.
+        /// The namespace whose topics are counted.
         namespace: String,
         /// The namespace's persistent topics on that core.
         tally: Tally,
     },
-    /// One watcher more, or less, of the persistent topics of a namespace: a core wants a [`ToCore::TopicChanged`] for each change.
+    /// Adds or removes one watcher of a namespace's persistent topics. While `core` has watchers, it receives a
+    /// [`ToCore::TopicChanged`] for each change.
     WatchTopics {
         core: CoreId,
         namespace: String,
         on: bool,
     },
-    /// A shard has come to this broker of a cluster, or has left it. What waits for that is tried again.
+    /// A shard has arrived at or left this broker of a cluster, so requests that wait for shards are retried.
     ShardsChanged,
-    /// The answer to [`Prober::OutputPool`].
+    /// A client has responded to the liveness probe of [`Prober::OutputPool`].
     PeerAnswered(OutletRef),
     /// A step in the move of a session.
     Move(Move),
-    /// From a part of this core, to its part in the cluster.
+    /// A request to this core's cluster component, for work that involves other brokers.
     Peers(Box<ForPeers>),
     /// A request of the admin API. Answered by an effect.
     Admin {

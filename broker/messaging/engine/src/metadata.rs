@@ -59,19 +59,21 @@ impl GroupRates {
 pub struct Metadata {
     pub(crate) schema_erasures: erasures::SchemaErasures,
     namespaces: BTreeMap<String, NamespacePolicy>,
-    /// By name.
+    /// The rate limits of resource groups, by group name.
     groups: BTreeMap<String, GroupRates>,
-    /// By their names in [`Table::Partitioned`].
+    /// The partition counts of partitioned topics, keyed by their names in [`Table::Partitioned`].
     partitioned: BTreeMap<String, u32>,
-    /// By their names in [`Table::TopicPolicies`].
+    /// Topic-level policies, keyed by the topic's name in [`Table::TopicPolicies`].
     topics: BTreeMap<String, TopicPolicy>,
-    /// By `tenant/namespace/topic`.
+    /// The metadata of scalable topics, keyed by `tenant/namespace/topic`.
     scalable: BTreeMap<String, scalable::Keys>,
-    /// By key, each with the topic that it closes.
+    /// The running multi-step admin operations (intents) by metadata key, each with the topic that
+    /// it closes to clients.
     intents: BTreeMap<String, KnownIntent>,
-    /// The records of [`Table::Member`] by key, until the core has its first map of the cluster.
+    /// The consumer group member records of [`Table::Member`] by key, buffered until the core
+    /// receives its first cluster map.
     pub(crate) members: BTreeMap<String, Bytes>,
-    /// The grace period of policies is not over.
+    /// Whether the policy grace period is still running.
     in_grace: bool,
     /// The permissions of roles.
     pub permissions: Permissions,
@@ -86,8 +88,8 @@ fn set<T>(table: &mut BTreeMap<String, T>, key: &str, value: Option<T>) {
 }
 
 impl Metadata {
-    /// Applies one key of the metadata store on the cluster of this name, ignoring keys of other
-    /// tables and invalid values. True if policies may have changed.
+    /// Applies a changed metadata key, ignoring unrelated keys and invalid values. `cluster` is
+    /// this cluster's name. Returns `true` if policies may have changed.
     pub fn apply(&mut self, key: &str, value: Option<&Bytes>, cluster: &str) -> bool {
         self.permissions.apply(key, value.map(Bytes::as_ref));
         if let Some(namespace) = Table::Namespace.name(key) {
@@ -130,7 +132,8 @@ impl Metadata {
         self.namespaces.get(namespace)
     }
 
-    /// The namespaces that have a limit of topics, if `default` is that of those without a policy.
+    /// Returns the namespaces that have a topic limit. `default` is the limit for namespaces
+    /// without their own policy.
     pub(crate) fn limited(&self, default: u32) -> BTreeSet<String> {
         let all = self.namespaces.iter();
         let limited = all.filter(|(_, policy)| policy.set.max_topics.unwrap_or(default) > 0);
@@ -145,10 +148,11 @@ impl Metadata {
         self.topics.get(&strip_scheme(name.base()))
     }
 
-    /// Whether the topic with this full name may have other policies than its namespace, as each segment has.
+    /// Returns whether the topic with this full name may have policies that differ from its
+    /// namespace's. This is true for every segment of a scalable topic.
     pub(crate) fn has_policy_of(&self, name: &str) -> bool {
         let has = |name| self.topics.contains_key(&strip_scheme(name));
-        // A local name like `-partition-0` is no partition.
+        // A local name that consists only of a suffix such as `-partition-0` is not a partition.
         let base = || Some(crate::name::base_of(name)).filter(|base| !base.ends_with('/'));
         let base = || base().unwrap_or(name);
         let is_migrated = || {

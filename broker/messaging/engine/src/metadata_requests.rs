@@ -7,7 +7,8 @@ use crate::client::ShardId;
 /// The requester that waits for the answer to a change of metadata. The runtime only hands it back.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum MetadataToken {
-    /// A shard that defines a name. It is answered when all cores have applied the change.
+    /// A shard that is creating a partitioned or scalable topic. The response arrives once all
+    /// cores have applied the change.
     Definition(ShardId, u64),
     /// The schema registry.
     Schema(u64),
@@ -17,20 +18,22 @@ pub enum MetadataToken {
     LedgerIds(ShardId),
     /// The record of a group's member in a cluster.
     Member(u64),
-    /// No requester: a key of a scalable topic, whose writer waits for its change.
+    /// No requester waits: a scalable topic's key, whose writer watches for the key to change.
     Key(u64),
-    /// No requester: the end of the grace period is requested until it is announced.
+    /// No requester waits: the end of the policy grace period, which is written repeatedly until
+    /// the change is observed.
     Grace,
-    /// No requester: the deletion of a copy whose schema was erased while it was written.
+    /// No requester waits: the cleanup of a schema version's copy, whose schema was deleted while
+    /// the copy was being written.
     Leftover,
 }
 
 /// A change of the metadata store that the engine asks for.
 #[derive(Clone, Debug)]
 pub struct MetadataRequest {
-    /// Comes back with the answer.
+    /// Identifies the requester, and is returned with the result.
     pub token: MetadataToken,
-    /// The key.
+    /// The metadata key to write or delete.
     pub key: String,
     /// The new value; `None` deletes.
     pub value: Option<Bytes>,
@@ -49,10 +52,11 @@ impl MetadataRequest {
     }
 }
 
-/// Why a [`MetadataRequest`] has no success.
+/// The reason why a [`MetadataRequest`] failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum WriteError {
-    /// The change is beyond a limit of the store. Its client must get a code that it does not retry.
+    /// The change exceeds a limit of the store. The client must get an error code that it does not
+    /// retry.
     #[error("{0}")]
     Refused(String),
     /// The change is not stored, and another attempt may succeed.

@@ -6,7 +6,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use crate::message::SessionRef;
 
-/// See the module. Rounds are numbered from 1.
+/// Tracks the sessions that wait for the broker's metadata cache to catch up with the store.
+/// Synchronization rounds are numbered from 1.
 #[derive(Default)]
 pub(crate) struct MetadataSync {
     started: u64,
@@ -14,13 +15,15 @@ pub(crate) struct MetadataSync {
     succeeded: u64,
     next: BTreeSet<SessionRef>,
     running: BTreeSet<SessionRef>,
-    /// The sessions that wait for a turn after their round, each once.
+    /// The sessions whose synchronization has finished, waiting to resume in a later event loop
+    /// iteration. No duplicates.
     ready: VecDeque<SessionRef>,
     queued: BTreeSet<SessionRef>,
 }
 
 impl MetadataSync {
-    /// Adds a session to the next round, and returns its number. A running round may have read the store too early.
+    /// Adds a session to the next synchronization round, and returns that round's number. A round
+    /// that is already running may have read the store too early.
     pub(crate) fn join(&mut self, session: SessionRef) -> u64 {
         self.next.insert(session);
         self.started + 1
@@ -30,7 +33,7 @@ impl MetadataSync {
         !self.next.is_empty() && self.started == self.ended
     }
 
-    /// Starts the next round if it is due, and returns whether it was.
+    /// Starts the next synchronization round if one is due. Returns whether a round was started.
     pub(crate) fn start(&mut self) -> bool {
         let is_due = self.can_start();
         if is_due {
@@ -54,12 +57,12 @@ impl MetadataSync {
         round <= self.ended
     }
 
-    /// Whether this round or a later one has succeeded.
+    /// Returns whether this synchronization round or a later one has succeeded.
     pub(crate) fn has_succeeded(&self, round: u64) -> bool {
         round <= self.succeeded
     }
 
-    /// Queues a session for a later turn.
+    /// Queues a session to resume in a later event loop iteration.
     pub(crate) fn postpone(&mut self, session: SessionRef) {
         if self.queued.insert(session) {
             self.ready.push_back(session);
@@ -70,7 +73,8 @@ impl MetadataSync {
         self.queued.take(&self.ready.pop_front()?)
     }
 
-    /// Whether the next turn has to start a round, or to let sessions continue.
+    /// Returns whether the next event loop iteration must start a synchronization or resume
+    /// sessions.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
         self.can_start() || !self.ready.is_empty()

@@ -13,7 +13,8 @@ struct Window {
 }
 
 impl Window {
-    /// Starts the next window if this one is over, and then returns its length in milliseconds.
+    /// Starts the next measurement window if the current one is over, and returns the finished
+    /// window's length in milliseconds.
     fn turn(&mut self, now_ms: u64) -> Option<u64> {
         if self.since_ms == 0 {
             self.since_ms = now_ms.max(1);
@@ -27,8 +28,9 @@ impl Window {
     }
 }
 
-/// Takes the counts of a window that began `elapsed` milliseconds ago, and returns those of the last whole window.
-/// Each event ends a window that is over, so all were counted in its first minute: after two, the last one was empty.
+/// Resets the counts of a window that began `elapsed` milliseconds ago, and returns the counts of
+/// the last complete window. Any event closes an expired window, so all counts fall in its first
+/// minute; after two minutes, the last window was empty.
 fn take_last<T: Default>(counts: &mut T, elapsed: u64) -> T {
     let counts = std::mem::take(counts);
     if elapsed < 2 * WINDOW_MS {
@@ -44,9 +46,9 @@ pub(crate) struct Meter {
     window: Window,
     count: u64,
     rate: f64,
-    /// Events of the last whole window.
+    /// Number of events in the last complete window.
     last: u64,
-    /// Events since the beginning.
+    /// Total number of events since the meter was created.
     total: u64,
     times: Times,
 }
@@ -67,12 +69,12 @@ impl Times {
         }
     }
 
-    /// Wall clock of the first time, milliseconds since 1970; 0: never.
+    /// Returns the time of the first occurrence, in milliseconds since the Unix epoch; 0 if never.
     pub(crate) fn first_wall_ms(self, now: Now) -> u64 {
         wall(self.first_ms, now)
     }
 
-    /// Wall clock of the last time, milliseconds since 1970; 0: never.
+    /// Returns the time of the last occurrence, in milliseconds since the Unix epoch; 0 if never.
     pub(crate) fn last_wall_ms(self, now: Now) -> u64 {
         wall(self.last_ms, now)
     }
@@ -89,7 +91,7 @@ impl Meter {
         }
     }
 
-    /// Events since the beginning.
+    /// Returns the total number of events since the meter was created.
     pub(crate) fn total(&self) -> u64 {
         self.total
     }
@@ -124,19 +126,20 @@ impl Meter {
     }
 }
 
-/// Counts bytes, and the entries that they come in.
+/// Measures the byte rate and the entry rate of a stream of entries.
 #[derive(Default, Debug, Clone)]
 pub(crate) struct EntryMeter {
     window: Window,
-    /// Bytes and entries of this window, and per second in the last whole one.
+    /// `counts` has the bytes and entries of the current window; `rates` has their per-second rates
+    /// in the last complete window.
     counts: [u64; 2],
     rates: [f64; 2],
-    /// Bytes of earlier windows.
+    /// Total bytes of all earlier windows.
     before: u64,
 }
 
 impl EntryMeter {
-    /// One entry.
+    /// Records one entry of the given size.
     #[inline]
     pub(crate) fn add(&mut self, bytes: u64, now_ms: u64) {
         self.turn(now_ms);
@@ -144,7 +147,7 @@ impl EntryMeter {
         self.counts[1] += 1;
     }
 
-    /// Bytes since the beginning.
+    /// Returns the total bytes since the meter was created.
     pub(crate) fn total(&self) -> u64 {
         self.before + self.counts[0]
     }
@@ -170,8 +173,8 @@ impl EntryMeter {
     }
 }
 
-/// Upper bounds of the size buckets, in bytes. Larger entries count in a last bucket. These and the times are Apache
-/// Pulsar's.
+/// Upper bounds of the entry size histogram buckets, in bytes. Larger entries go in a final bucket.
+/// The size and latency buckets match Apache Pulsar's.
 const SIZES: [u32; 8] = [
     128,
     512,
@@ -185,7 +188,7 @@ const SIZES: [u32; 8] = [
 /// Upper bounds of the latency buckets, in milliseconds. Pulsar's half millisecond is 0 on our clock.
 const TIMES: [u64; 9] = [0, 1, 5, 10, 20, 50, 100, 200, 1000];
 
-/// How many entries were stored, by size and by the time that it took.
+/// Histograms of stored entries, by entry size and by write latency.
 #[derive(Default, Debug, Clone, Copy, PartialEq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct Writes {
@@ -201,7 +204,7 @@ pub struct Writes {
     pub rate: f64,
 }
 
-/// Entries by size, as [`Writes`] has them.
+/// A histogram of entry sizes, with the same buckets as [`Writes`].
 #[derive(Default, Debug, Clone, Copy)]
 pub(crate) struct Sizes([u32; SIZES.len() + 1]);
 
@@ -240,7 +243,7 @@ pub(crate) struct WriteMeter {
 }
 
 impl WriteMeter {
-    /// Entries were appended to the log, `bytes` together.
+    /// Records entries that were appended to the log, with a total size of `bytes`.
     pub(crate) fn appended(&mut self, sizes: &Sizes, bytes: u64, now_ms: u64) {
         self.turn(now_ms);
         for (sum, more) in self.current.sizes.iter_mut().zip(sizes.0) {
@@ -275,7 +278,7 @@ impl WriteMeter {
     }
 }
 
-/// Events in `N` classes, window by window.
+/// A histogram with `N` buckets that counts events per measurement window.
 pub(crate) struct ClassMeter<const N: usize> {
     window: Window,
     current: [u64; N],
@@ -321,7 +324,7 @@ fn wall(at_ms: u64, now: Now) -> u64 {
     }
 }
 
-/// Messages and bytes of one kind.
+/// Meters for the messages, bytes and chunks of one direction of traffic.
 #[derive(Default, Debug, Clone)]
 pub(crate) struct Traffic {
     pub(crate) messages: Meter,

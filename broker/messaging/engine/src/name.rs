@@ -37,13 +37,14 @@ impl Domain {
 pub struct TopicName {
     full: Arc<str>,
     domain: Domain,
-    /// Ends of the tenant and the namespace in `full`.
+    /// The offsets in `full` at which the tenant and the namespace end.
     tenant_end: u16,
     namespace_end: u16,
     /// Length of `full` without `-partition-N`.
     base_len: u16,
     partition: i32,
-    /// For a segment: its base name, and which segment it is.
+    /// For a segment of a scalable topic: the topic's base name, and the segment's id and hash
+    /// range.
     segment: Option<Arc<(String, SegmentName)>>,
 }
 
@@ -52,12 +53,13 @@ pub struct TopicName {
 pub struct SegmentName {
     /// The segment's id.
     pub id: u64,
-    /// The first and the last of its hashes.
+    /// The segment's inclusive key hash range.
     pub hashes: (u16, u16),
 }
 
 impl SegmentName {
-    /// Takes only the form that [`fmt::Display`] writes, so that a segment has one name.
+    /// Parses only the exact form that [`fmt::Display`] writes, so that each segment has a single
+    /// name.
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, '-');
         let mut hash = || u16::from_str_radix(parts.next()?, 16).ok();
@@ -82,17 +84,18 @@ pub struct InvalidName {
 }
 
 const PARTITION: &str = "-partition-";
-/// The local name of the topic with the file of a package is this, and 32 hexadecimal digits.
+/// The prefix of the local name of a topic that stores a package's file. It is followed by 32
+/// hexadecimal digits.
 const PACKAGE: &str = "__vela_package_";
-/// What the name of a segment begins with.
+/// The URL scheme of the names of scalable topics' segments.
 pub const SEGMENT_SCHEME: &str = "segment://";
 
 impl TopicName {
     /// Parses a full or short topic name.
     ///
     /// # Errors
-    /// Another number of parts, an unknown domain, an empty part, or a character that tenants and namespaces may not
-    /// hold.
+    /// Fails for a wrong number of parts, an unknown domain, an empty part, or an invalid character
+    /// in the tenant or namespace.
     pub fn parse(text: &str) -> Result<TopicName, InvalidName> {
         let bad = |reason| InvalidName {
             name: text.chars().take(256).collect(),
@@ -147,10 +150,10 @@ impl TopicName {
         })
     }
 
-    /// Parses a name that a client has sent.
+    /// Parses a topic name that a client has sent.
     ///
     /// # Errors
-    /// Those of [`Self::parse`], and for the topic of a package.
+    /// Fails like [`Self::parse`], and also for the reserved names of topics that store packages.
     pub fn parse_public(text: &str) -> Result<TopicName, InvalidName> {
         let name = Self::parse(text)?;
         match name.is_package() {
@@ -170,7 +173,8 @@ impl TopicName {
         Self::parse(&format!("persistent://{namespace}/{PACKAGE}{id:032x}"))
     }
 
-    /// Whether it holds the file of a package. No client can name such a topic, and no policy removes its entries.
+    /// Returns whether the topic stores a package's file. Clients cannot address such a topic, and
+    /// no policy removes its entries.
     pub fn is_package(&self) -> bool {
         is_package_topic(self.local())
     }
@@ -184,7 +188,7 @@ impl TopicName {
         )
     }
 
-    /// A segment of the scalable topic with this topic's base name.
+    /// Returns the name of a segment of the scalable topic that has this topic's base name.
     pub fn with_segment(&self, segment: SegmentName) -> TopicName {
         let full = format!("{SEGMENT_SCHEME}{}/{segment}", self.path());
         let tenant_end = SEGMENT_SCHEME.len() + self.tenant().len();
@@ -199,7 +203,8 @@ impl TopicName {
         }
     }
 
-    /// A partition of this topic, which is neither a partition nor a segment.
+    /// Returns the name of partition `index` of this topic. `self` must be neither a partition nor
+    /// a segment.
     pub(crate) fn with_partition(&self, index: u64) -> TopicName {
         TopicName {
             full: format!("{self}{PARTITION}{index}").into(),
@@ -208,7 +213,7 @@ impl TopicName {
         }
     }
 
-    /// Which segment of a scalable topic this is, if it is one.
+    /// Returns the segment id and hash range if this is a segment of a scalable topic.
     pub fn segment(&self) -> Option<SegmentName> {
         self.segment.as_ref().map(|it| it.1)
     }
@@ -226,25 +231,25 @@ impl TopicName {
         &self.full
     }
 
-    /// The full name, shared.
+    /// Returns the full name as a shared string, without copying it.
     pub fn shared(&self) -> Arc<str> {
         Arc::clone(&self.full)
     }
 
-    /// Persistent or not.
+    /// Returns whether the topic is persistent or non-persistent.
     #[inline]
     pub fn domain(&self) -> Domain {
         self.domain
     }
 
-    /// `tenant/namespace`.
+    /// Returns the topic's namespace, as `tenant/namespace`.
     pub fn namespace(&self) -> &str {
         self.full
             .get(self.tenant_start()..self.namespace_end as usize)
             .unwrap_or_default()
     }
 
-    /// The tenant.
+    /// Returns the topic's tenant.
     pub fn tenant(&self) -> &str {
         self.full
             .get(self.tenant_start()..self.tenant_end as usize)
@@ -263,8 +268,9 @@ impl TopicName {
         self.partition
     }
 
-    /// The name under which it has its policies, permissions and schema: for a partition that of the partitioned topic,
-    /// for a segment the persistent name with the path of the scalable topic, and else the name itself.
+    /// Returns the name under which the topic's policies, permissions and schema are stored: the
+    /// partitioned topic for a partition, the `persistent://` name of the scalable topic for a
+    /// segment, and otherwise the name itself.
     pub fn base(&self) -> &str {
         match &self.segment {
             Some(segment) => &segment.0,
@@ -278,7 +284,7 @@ impl TopicName {
         self.base().get(start..).unwrap_or_default()
     }
 
-    /// The name of the scalable topic with that path.
+    /// Returns the `topic://` name of the scalable topic with the same path.
     pub fn scalable(&self) -> String {
         format!("topic://{}", self.path())
     }
@@ -290,8 +296,8 @@ impl TopicName {
     }
 }
 
-/// Segments with consecutive ids have consecutive shards. Those are dealt out to the cores in turn, so the children of a
-/// split start on different cores.
+/// Maps a topic name to its shard. Segments with consecutive ids get consecutive shards, which are
+/// assigned to cores round-robin, so the children of a split start on different cores.
 fn shard_of(topic: &str, shards: u32) -> u32 {
     let segment = || {
         let (path, last) = topic.strip_prefix(SEGMENT_SCHEME)?.rsplit_once('/')?;
@@ -305,7 +311,8 @@ fn shard_of(topic: &str, shards: u32) -> u32 {
 /// The log has the compacted view of a topic under the name `compacted/LEDGER/TOPIC`.
 pub const COMPANION_PREFIX: &str = "compacted/";
 
-/// The shard of a topic or companion that the log stores under this name. A compacted view stays with its topic.
+/// Returns the shard for a name in the log, which is a topic or the storage of a compacted view. A
+/// compacted view stays with its topic.
 pub fn shard_of_stored(name: &str, shards: u32) -> u32 {
     shard_of(topic_of_stored(name), shards)
 }
@@ -318,8 +325,8 @@ pub fn topic_of_stored(name: &str) -> &str {
     companion.map_or(name, |(_, topic)| topic)
 }
 
-/// The `tenant/namespace` and the local name of a persistent topic of the log, without the cost of parsing. A segment
-/// has those of its scalable topic.
+/// Splits a persistent topic's stored name into `tenant/namespace` and the local name, without the
+/// cost of full parsing. For a segment, returns the parts of its scalable topic.
 pub(crate) fn split_stored(name: &str) -> (&str, &str) {
     let rest = match name.strip_prefix(SEGMENT_SCHEME) {
         Some(rest) => rest.rsplit_once('/').map_or(rest, |(path, _)| path),
@@ -362,7 +369,8 @@ pub fn is_package_topic(local: &str) -> bool {
     id.is_some_and(|id| id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit()))
 }
 
-/// Whether a local name is that of a system topic. Lists leave those out.
+/// Returns whether a local name belongs to a system topic. System topics are omitted from topic
+/// listings.
 pub fn is_system_topic(local: &str) -> bool {
     let local = base_of(local);
     matches!(

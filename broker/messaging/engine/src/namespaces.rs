@@ -1,9 +1,11 @@
-//! What a core knows about the topics of each namespace: how many there are, who watches them, and their traffic.
+//! A core's per-namespace state: the number of topics, the topic list watchers, and traffic
+//! counters.
 //!
-//! The count serves `maxTopicsPerNamespace`. It includes persistent topics, each partition by itself, and no system
-//! topics. A scalable topic counts once. Each core announces its own count whenever that changes. Cores that create topics at the same moment may
-//! therefore exceed the limit by a few, as several brokers of Apache Pulsar may. In a cluster the topics of
-//! other brokers count too, as of the last census.
+//! The topic count enforces `maxTopicsPerNamespace`. It includes persistent topics, counting each
+//! partition separately and each scalable topic once, and excludes system topics. Each core
+//! announces its own count whenever that changes. Cores that create topics at the same moment may
+//! therefore exceed the limit by a few, as several Apache Pulsar brokers may. In a cluster, the
+//! topics of other brokers also count, as of the last periodic poll (census).
 
 use std::collections::BTreeMap;
 
@@ -19,7 +21,8 @@ use crate::watch::{Tally, is_system_topic};
 /// The error text at `maxTopicsPerNamespace`, in Pulsar's words.
 pub const TOO_MANY: &str = "Exceed maximum number of topics in namespace.";
 
-/// Stands for all other brokers of a cluster, where topics are counted by core.
+/// A pseudo core id under which the topics of all other brokers are stored in the per-core topic
+/// counts.
 pub(crate) const OTHER_BROKERS: CoreId = CoreId::MAX;
 
 /// A number for each namespace and core. Zeros are not stored.
@@ -31,11 +34,11 @@ pub(crate) struct Namespaces {
     watchers: PerCore<u32>,
     /// Traffic of the core. It outlives subscriptions, unloads and topics, so it never decreases.
     total: Totals,
-    /// The same for each existing namespace that has had traffic on this core.
+    /// Cumulative traffic on this core, for each existing namespace that has had any.
     totals: BTreeMap<String, Totals>,
 }
 
-/// Changes one number, and returns its new value.
+/// Applies `change` to the value for one namespace and core, and returns the new value.
 fn update<T: Copy + Default + Eq>(
     numbers: &mut PerCore<T>,
     namespace: &str,
@@ -93,7 +96,7 @@ impl Namespaces {
         self.count_tallies(cx, changes, added);
     }
 
-    /// The same for topics that are added up by namespace.
+    /// Like `count`, for topic counts that are already aggregated by namespace.
     pub(crate) fn count_tallies<'a>(
         &mut self,
         cx: &mut Context,
@@ -120,7 +123,7 @@ impl Namespaces {
         }
     }
 
-    /// Another core has announced its count.
+    /// Stores the topic count that another core has announced for a namespace.
     pub(crate) fn set_count(&mut self, core: CoreId, namespace: &str, tally: Tally) {
         update(&mut self.topics, namespace, core, |old| *old = tally);
     }
@@ -132,15 +135,17 @@ impl Namespaces {
         own.fold(Tally::default(), |sum, (_, tally)| sum.plus(*tally))
     }
 
-    /// The topics of a namespace on all other brokers, as of the last census.
+    /// Returns the count of a namespace's topics on all other brokers, as of the last poll
+    /// (census).
     pub(crate) fn of_other_brokers(&self, namespace: &str) -> Tally {
         let cores = self.topics.get(namespace);
         let others = cores.and_then(|cores| cores.get(&OTHER_BROKERS));
         others.copied().unwrap_or_default()
     }
 
-    /// Whether a new topic with so many partitions would exceed its namespace's limit. A single partition was counted
-    /// when its partitioned topic was created.
+    /// Returns whether creating `name` as `more` topics would exceed its namespace's topic limit.
+    /// Always false for a single partition, which was counted when its partitioned topic was
+    /// created.
     pub(crate) fn is_full(&self, cx: &Context, name: &TopicName, more: u32) -> bool {
         if !is_counted(name) || name.partition() >= 0 {
             return false;
@@ -153,7 +158,7 @@ impl Namespaces {
         limit > 0 && count + scalable() + u64::from(more) > u64::from(limit)
     }
 
-    /// A core has one more watcher of a namespace, or one fewer.
+    /// Adds or removes one topic list watcher of a namespace on `core`.
     pub(crate) fn watch(&mut self, core: CoreId, namespace: &str, on: bool) {
         update(&mut self.watchers, namespace, core, |count| match on {
             true => *count += 1,
@@ -179,7 +184,7 @@ impl Namespaces {
         }
     }
 
-    /// Drops the counters of a deleted namespace. Its traffic stays in those of the core.
+    /// Drops the counters of a deleted namespace. Its traffic remains in the core's totals.
     pub(crate) fn forget(&mut self, namespace: &str) {
         self.totals.remove(namespace);
         self.set_count(OTHER_BROKERS, namespace, Tally::default());

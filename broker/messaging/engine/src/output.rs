@@ -1,4 +1,4 @@
-//! Bytes on their way to one socket.
+//! The outbound buffer of one connection.
 
 use super::contract::Output;
 use std::collections::{BTreeSet, VecDeque};
@@ -13,9 +13,10 @@ pub(super) const COPY_LIMIT: usize = 4096;
 /// The approximate size of a log block, as a power of two. Payloads in the same such range of addresses are assumed to
 /// keep the same block alive.
 const BLOCK_BITS: u32 = 20;
-/// A buffer larger than this is given back to the allocator once it has been sent.
+/// An output buffer larger than this many bytes is freed once its content has been sent.
 const KEEP_LIMIT: usize = 64 * 1024;
-/// The parts of a queue in which [`Output::memory`] looks for shared payloads. Later parts count in full.
+/// Number of queued parts that [`Output::memory`] checks for shared payloads. Later parts count in
+/// full.
 const COMPARED_PARTS: usize = 128;
 /// The usual size of a MESSAGE or SEND_RECEIPT without its payload, and the initial size of a buffer, in bytes.
 const FRAME_ESTIMATE: usize = 48;
@@ -55,7 +56,8 @@ impl Empty for Queue {
 }
 
 impl Queue {
-    /// Removes up to `n` bytes from the front. Returns how many of `n` are left.
+    /// Removes up to `n` bytes from the front of the queue. Returns the remainder of `n` that
+    /// exceeded the queue.
     fn consume(&mut self, mut n: usize) -> usize {
         while let Some(Part { bytes: front, .. }) = self.parts.front_mut() {
             if front.len() > n {
@@ -95,7 +97,7 @@ impl Queue {
             return;
         }
         let lent = std::mem::take(&mut self.lent);
-        // The parts before the lent ones have been copied already.
+        // Parts before the last `lent.parts` borrowed payloads have already been copied.
         let parts = self.parts.iter_mut().rev().filter(|part| part.lent);
         for part in parts.take(lent.parts) {
             part.bytes = Bytes::copy_from_slice(&part.bytes);
@@ -104,12 +106,14 @@ impl Queue {
     }
 }
 
-/// The payloads that point into other buffers, since the queue was last empty or copied.
+/// Statistics of the queued payloads that borrow from larger buffers, since the queue was last
+/// empty or copied.
 #[derive(Default, Debug)]
 struct Lent {
     parts: usize,
     bytes: usize,
-    /// About how many blocks they keep alive, and the address range of the last.
+    /// The approximate number of log blocks that the payloads keep alive, and the address range of
+    /// the last block.
     blocks: usize,
     last: usize,
 }
@@ -160,7 +164,7 @@ impl Output for OutBuf {
         let parts = self.queue.parts.iter().take(COMPARED_PARTS);
         let shared = parts
             .filter(|it| !it.lent && it.bytes.len() > COPY_LIMIT)
-            // Writing a payload moves only its start.
+            // Identify a payload by its end address, because a partial write moves only its start.
             .filter(|it| !counted.insert(it.bytes.as_ptr_range().end.addr()));
         self.len - shared.map(|it| it.bytes.len()).sum::<usize>()
     }
@@ -177,8 +181,8 @@ impl OutBuf {
         self.len == 0
     }
 
-    /// Makes room for frames with payloads of these sizes. A connection that has sent everything holds no buffer, so
-    /// each turn would otherwise grow one step by step.
+    /// Reserves capacity for frames with payloads of these sizes. An idle connection holds no
+    /// buffer, so each event loop iteration would otherwise grow a new buffer step by step.
     pub(super) fn reserve(&mut self, payloads: impl Iterator<Item = usize>) {
         let copied = payloads.map(|len| if len <= COPY_LIMIT { len } else { 0 });
         let bytes: usize = copied.map(|len| FRAME_ESTIMATE + len).sum();
@@ -198,7 +202,8 @@ impl OutBuf {
         self.push_entry(payload, true);
     }
 
-    /// Appends an entry. One that is not stored has memory of its own, which all its consumers share.
+    /// Appends an entry. A non-persistent entry (`is_stored` is false) has its own allocation,
+    /// which all its consumers share.
     #[inline]
     pub(crate) fn push_entry(&mut self, payload: Bytes, is_stored: bool) {
         self.len += payload.len();
@@ -211,7 +216,8 @@ impl OutBuf {
         }
     }
 
-    /// For a peer that has stopped reading: copies the payloads if they keep far more memory alive than their size.
+    /// Copies the queued payloads if they keep far more memory alive than their own size. Used when
+    /// the client has stopped reading.
     pub fn own(&mut self) {
         self.queue.change(|queue| queue.own(self.len));
     }

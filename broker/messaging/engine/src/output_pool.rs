@@ -1,14 +1,18 @@
-//! Admits deliveries to memory. All cores share one pool.
+//! Admission control for the memory of outgoing deliveries. All cores share one pool.
 //!
-//! A delivery counts from its dispatch until its socket has taken it. It needs two things:
+//! A delivery is counted from its dispatch until its socket has accepted it. Admission has two
+//! conditions:
 //!
-//! - An open *window*: its connection holds less than its share. This only keeps output from running ahead of a link.
-//! - *Room*: afterwards the pool still has the entry's size free, plus half of what its tenant holds. So a large entry leaves room
-//!   for smaller ones, and a tenant for other tenants.
+//! - An open *window*: the connection holds less than its share of the pool. This only keeps output
+//!   from running ahead of the network link.
+//! - Free *room*: after admission, the pool still has the entry's size free, plus half of what the
+//!   tenant holds. So a large entry leaves memory for smaller entries, and a tenant leaves memory
+//!   for other tenants.
 //!
-//! A consumer that lacks either waits. Tenants take turns, and within a tenant, entries of similar size keep their order. One
-//! connection of a core may *overdraw* the pool, so that no entry waits forever. A consumer whose turn has come has a *grant*,
-//! which keeps the memory while its entry is read.
+//! A consumer that fails either condition waits. Tenants are served round-robin, and within a
+//! tenant, entries of similar size keep their order. One connection per core may *overdraw* the
+//! pool, so that no entry waits forever. A consumer that reaches the front of the queue gets a
+//! *grant*, which reserves the memory while its entry is read.
 
 mod review;
 
@@ -23,16 +27,16 @@ use crate::client::SessionRef;
 use crate::keys::{ConsumerKey, Key, OutletKey, SubscriptionKey, Table, TenantKey, TopicKey};
 use crate::name::{Domain, TopicName};
 
-/// The largest window of a connection, in bytes.
+/// Maximum bytes of pending deliveries that one connection may hold (its window).
 const SHARE_MAX: usize = 4 << 20;
-/// What a consumer that has waited may deliver at once, so that reading its entries pays. Windows fall below it only
-/// when very many connections hold output.
+/// Bytes that a consumer may be sent at once after waiting, so that reading its entries is
+/// worthwhile. Per-connection windows fall below this only when very many connections hold output.
 const PORTION: usize = 64 << 10;
 
-/// A consumer of this core.
+/// Identifies a consumer on this core by topic, subscription and consumer key.
 pub(crate) type Recipient = (TopicKey, SubscriptionKey, ConsumerKey);
 
-/// The place of a waiting consumer.
+/// A waiting consumer's position in the queue for output memory.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Ticket {
     outlet: OutletKey,
@@ -41,7 +45,8 @@ struct Ticket {
 }
 
 impl Ticket {
-    /// All tickets of a connection, from this size class on.
+    /// Returns the key range of a connection's waiting consumers whose size class is at least
+    /// `class`.
     fn from_class(outlet: OutletKey, class: u8) -> RangeInclusive<Self> {
         let ticket = |class| Self {
             outlet,
@@ -52,26 +57,28 @@ impl Ticket {
     }
 }
 
-/// The entries of a size class differ by less than a factor of four, or have less than a KiB.
+/// Returns an entry's size class. Sizes within a class differ by less than a factor of four, or are
+/// all below 1 KiB.
 fn size_class(bytes: usize) -> u8 {
     ((bytes >> 8).max(1).ilog2() / 2) as u8
 }
 
-/// A ticket in the order of its tenant and size class.
+/// A waiting consumer's ticket, as a key that sorts by tenant, size class and arrival order.
 type Candidate = (TenantKey, u8, u64, OutletKey);
 
-/// The consumers that one connection has in one tenant and domain.
+/// The output memory state of one connection's consumers within one tenant and topic domain.
 #[derive(Debug)]
 struct Outlet {
     session: SessionRef,
     tenant: TenantKey,
     domain: Domain,
     consumers: u32,
-    /// Its consumers that wait or have a grant.
+    /// Number of the connection's consumers that are waiting for memory or hold a reservation
+    /// (grant).
     queued: u32,
-    /// Bytes that are granted, or delivered and not written.
+    /// Bytes that are reserved, or dispatched but not yet written to the socket.
     held: usize,
-    /// Its window is closed until the peer shows a sign of life.
+    /// Whether the connection gets no memory until its client responds to a liveness probe.
     is_silent: bool,
 }
 
@@ -87,23 +94,24 @@ struct Tenant {
 struct Grant {
     outlet: OutletKey,
     bytes: usize,
-    /// Until the grant is used: the consumer's place, which it keeps if its entry is larger than expected.
+    /// The consumer's queue position until the grant is used. The consumer keeps that position if
+    /// its entry is larger than expected.
     number: Option<u64>,
-    /// It was there at the last review.
+    /// Whether the grant already existed at the last periodic review.
     is_old: bool,
 }
 
-/// One core's view of the pool. A consumer is in each map at most once.
+/// One core's view of the output memory pool. A consumer appears at most once in each map.
 #[derive(Debug, Default)]
 pub(crate) struct OutputPool {
     account: Account,
     /// The size of the whole pool, and an equal part of it for this core.
     size: usize,
     part: usize,
-    /// The bytes that this core holds, and those that the account knows of.
+    /// The bytes that this core holds, and the amount last reported to the shared memory account.
     used: usize,
     reported: usize,
-    /// Connections that hold anything.
+    /// Number of connections that hold any output memory.
     holders: usize,
     overdrafts: Vec<OutletKey>,
     outlets: Table<OutletKey, Outlet>,
@@ -113,15 +121,16 @@ pub(crate) struct OutputPool {
     /// The consumers that wait, each with the size of its next entry.
     waiting: BTreeMap<Ticket, (Recipient, usize)>,
     tickets: BTreeMap<Recipient, Ticket>,
-    /// The first ticket of each size class of each connection with an open window. It may have closed since.
+    /// The first waiting consumer of each size class, for each connection whose window was open.
+    /// The window may have closed since.
     candidates: BTreeSet<Candidate>,
-    /// No candidate had room at the last search, and nothing has changed since.
+    /// Whether the last search found no waiting consumer that fits, and nothing has changed since.
     is_settled: bool,
-    /// Numbers both tickets and turns.
+    /// A counter that orders both waiting consumers and the round-robin turns of tenants.
     serial: u64,
     grants: BTreeMap<Recipient, Grant>,
     review_at: u64,
-    /// The serial number at the last two reviews.
+    /// The values of `serial` at the last two periodic reviews.
     reviewed_serials: [u64; 2],
 }
 
@@ -141,22 +150,23 @@ impl OutputPool {
         pool
     }
 
-    /// Sets this core's part, and takes note of what the other cores have freed.
+    /// Sets this core's part of the pool, and picks up the memory that other cores have freed.
     pub(crate) fn resize(&mut self, part: u64, cores: u16) {
         (self.part, self.is_settled) = (part as usize, false);
         self.size = self.part * usize::from(cores.max(1));
         self.report();
     }
 
-    /// Tells the other cores what this one holds. Returns the bytes that are free for it: always half of its part, so that
-    /// it never waits only for connections that it cannot close.
+    /// Publishes this core's usage to the other cores, and returns the bytes free for this core. A
+    /// core may always use half of its own part, so that it never waits only for connections that
+    /// it cannot close.
     fn report(&mut self) -> usize {
         let before = std::mem::replace(&mut self.reported, self.used);
         let all = self.account.replace_output(before as u64, self.used as u64) as usize;
         (self.size.saturating_sub(all)).max((self.part / 2).saturating_sub(self.used))
     }
 
-    /// The bytes that this core holds, and its part of the pool.
+    /// Returns the output bytes that this core uses, and the size of its part of the pool.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let overdrawn: usize = self
             .overdrafts
@@ -171,7 +181,8 @@ impl OutputPool {
         self.waiting.len()
     }
 
-    /// What a connection holds and its window, if that is full or its peer does not answer.
+    /// Returns a connection's held bytes and its limit (window), if the limit is reached or the
+    /// client is unresponsive.
     pub(crate) fn full_window(&self, key: OutletKey) -> Option<(usize, usize)> {
         let Outlet {
             held, is_silent, ..
@@ -179,7 +190,8 @@ impl OutputPool {
         (is_silent || (held > 0 && !self.is_open(key))).then(|| (held, self.window()))
     }
 
-    /// Adds a consumer of this session.
+    /// Registers a consumer of this session, and returns the key of the connection's entry in the
+    /// pool.
     pub(crate) fn join(&mut self, session: SessionRef, topic: &TopicName) -> OutletKey {
         let (owner, domain) = (Owner::tenant(topic.tenant()), topic.domain());
         let tenant = *self.by_owner.entry(owner).or_insert_with(|| {
@@ -209,7 +221,7 @@ impl OutputPool {
         key
     }
 
-    /// Removes a consumer, with what it holds or waits for.
+    /// Removes a consumer, releasing its memory and cancelling any wait.
     pub(crate) fn leave(&mut self, key: OutletKey, who: Recipient, unwritten: usize) {
         if let Some(ticket) = self.tickets.get(&who) {
             self.end_wait(*ticket);
@@ -231,13 +243,15 @@ impl OutputPool {
         }
     }
 
-    /// The window while the core holds less than a quarter of its part. An entry within it always has room.
+    /// Returns the per-connection limit (window) that applies while the core holds less than a
+    /// quarter of its part. An entry within this limit always fits.
     #[inline]
     fn wide_window(&self) -> usize {
         ((self.part / 4).saturating_sub(self.used) / 2).min(SHARE_MAX)
     }
 
-    /// What a connection may hold even if the pool is full. The sum grows with the logarithm of the connections.
+    /// Returns the bytes that a connection may hold even if the pool is full. The total grows
+    /// logarithmically with the number of connections.
     fn minimum(&self) -> usize {
         (self.part / 16 / self.holders.max(1)).clamp(1, PORTION)
     }
@@ -253,12 +267,14 @@ impl OutputPool {
 
     fn has_room(&self, key: OutletKey, bytes: usize, free: usize) -> bool {
         let outlet = &self.outlets[key];
-        // A tenant that holds less than the entry leaves less, so that its first entry needs only its own size.
+        // Require less slack from a tenant that holds less than the entry's size, so that its first
+        // entry needs only its own size.
         let held = self.tenants[outlet.tenant].held;
         outlet.held + bytes <= self.window() || bytes + bytes.min(held) + held / 2 <= free
     }
 
-    /// Counts a delivery if it is admitted. If not, the consumer waits until it is [woken](Self::next_woken).
+    /// Tries to admit a delivery, and charges it on success. Otherwise returns `false`, and the
+    /// consumer waits until it is [woken](Self::next_woken).
     #[inline]
     pub(crate) fn admit(&mut self, key: OutletKey, who: Recipient, bytes: usize) -> bool {
         let outlet = &self.outlets[key];
@@ -274,7 +290,8 @@ impl OutputPool {
 
     #[inline(never)]
     fn admit_in_turn(&mut self, key: OutletKey, who: Recipient, bytes: usize) -> bool {
-        // A grant may be for an estimate.
+        // A reservation may be based on an estimated size, so tolerate an entry that is up to one
+        // eighth larger.
         if let Some(grant) = self.grants.get_mut(&who)
             && bytes <= grant.bytes + grant.bytes / 8
         {
@@ -288,7 +305,8 @@ impl OutputPool {
         self.enter(key, number, who, bytes)
     }
 
-    /// [`Self::admit`] for an entry of about this size that has to be read first: the consumer gets a grant.
+    /// Like [`Self::admit`], for an entry of about `bytes` that must be read first. On success, the
+    /// memory is reserved for the consumer as a grant.
     pub(crate) fn reserve(&mut self, key: OutletKey, who: Recipient, bytes: usize) -> bool {
         if self.grants.contains_key(&who) {
             return true;
@@ -338,7 +356,8 @@ impl OutputPool {
         queue.next().map(|(ticket, _)| *ticket)
     }
 
-    /// The first candidate of this tenant and size class, or else of the next that has one.
+    /// Returns the first waiting candidate of this tenant and size class, or else the first
+    /// candidate of a later class or tenant.
     fn first_candidate(&self, tenant: TenantKey, class: u8) -> Option<Candidate> {
         let from = (tenant, class, 0, OutletKey::new(0));
         self.candidates.range(from..).next().copied()
@@ -353,7 +372,8 @@ impl OutputPool {
         )
     }
 
-    /// Makes candidates of a connection's first tickets, if its window is open.
+    /// Marks the first waiting consumer of each size class of a connection as eligible, if the
+    /// connection's window is open.
     fn nominate(&mut self, key: OutletKey) {
         let mut next = self.first_waiting(key, 0).filter(|_| self.is_open(key));
         while let Some(ticket) = next {
@@ -370,7 +390,7 @@ impl OutputPool {
         Some((who, bytes))
     }
 
-    /// Sets bytes aside that are counted already.
+    /// Reserves `bytes` for a consumer. The bytes must already be charged to the pool.
     fn grant(&mut self, outlet: OutletKey, number: u64, who: Recipient, bytes: usize) {
         let (number, is_old) = (Some(number), false);
         self.grants.insert(
@@ -392,7 +412,8 @@ impl OutputPool {
         Some(grant)
     }
 
-    /// A subscription's dispatch pass has ended: takes back all but so many bytes of each of its grants.
+    /// Shrinks each of a subscription's reservations (grants) to `kept` bytes at the end of its
+    /// dispatch pass.
     #[inline]
     pub(crate) fn end_pass(&mut self, sub: (TopicKey, SubscriptionKey), kept: usize) {
         if !self.grants.is_empty() {
@@ -414,7 +435,8 @@ impl OutputPool {
         }
     }
 
-    /// Counts a delivery that cannot wait, unless its connection has the largest window already.
+    /// Admits a delivery that cannot wait. Returns `false` if its connection already holds the
+    /// maximum amount.
     pub(crate) fn admit_at_once(&mut self, key: OutletKey, bytes: usize) -> bool {
         let has_room = self.outlets[key].held < SHARE_MAX;
         if has_room {
@@ -423,7 +445,8 @@ impl OutputPool {
         has_room
     }
 
-    /// Counts bytes, whatever the pool holds. An overdraft and non-persistent messages take no room from others.
+    /// Charges bytes to a connection unconditionally. Overdrafts and non-persistent messages do not
+    /// reduce the memory available to others.
     #[inline(always)]
     pub(crate) fn add(&mut self, key: OutletKey, bytes: usize) {
         let outlet = &mut self.outlets[key];
@@ -435,7 +458,7 @@ impl OutputPool {
         }
     }
 
-    /// Bytes were written, or will not be delivered.
+    /// Releases bytes that were written to the socket, or will not be delivered.
     #[inline]
     pub(crate) fn release(&mut self, key: OutletKey, bytes: usize) {
         let outlet = &mut self.outlets[key];
@@ -460,14 +483,15 @@ impl OutputPool {
         }
     }
 
-    /// Whether [`Self::next_woken`] may have a consumer.
+    /// Returns whether [`Self::next_woken`] may return a consumer.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
         !self.candidates.is_empty() && !self.is_settled
     }
 
-    /// A slow link can keep an overdraft for minutes, so another tenant gets a second one if the broker can afford it.
-    /// That one is kept for tenants that hold less than their entry of `bytes`, and so have not filled the pool.
+    /// Returns whether a tenant may overdraw the pool. A slow link can keep an overdraft for
+    /// minutes, so a second tenant may also overdraw if memory allows. That tenant must hold less
+    /// than its entry's `bytes`, which shows that it has not filled the pool.
     fn may_overdraw(&self, tenant: TenantKey, bytes: usize) -> bool {
         let account = &self.account;
         match self.overdrafts.as_slice() {
@@ -481,7 +505,8 @@ impl OutputPool {
         }
     }
 
-    /// The ticket whose turn it is, and whether it has to overdraw the pool.
+    /// Chooses the next waiting consumer to serve, and returns whether that consumer must overdraw
+    /// the pool.
     fn choose(&mut self, free: usize) -> Option<(Ticket, bool)> {
         let (mut next, mut best) = (self.candidates.first().copied(), None);
         while let Some(candidate @ (tenant, class, number, outlet)) = next {
@@ -506,7 +531,8 @@ impl OutputPool {
         best.map(|(_, _, ticket, overdraws)| (ticket, overdraws))
     }
 
-    /// Ends the wait of the next consumer, which is to be served at once.
+    /// Dequeues and returns the next consumer that may deliver. The caller must serve it
+    /// immediately.
     pub(crate) fn next_woken(&mut self) -> Option<Recipient> {
         let free = self.has_work().then(|| self.report())?;
         let chosen = self.choose(free);

@@ -1,4 +1,4 @@
-//! What a shard is built from.
+//! The state from which a shard is built when it is attached to a core.
 
 use vela_log::wal::Space;
 use vela_log::{ShardLog, ShardState};
@@ -11,22 +11,24 @@ use crate::idle_totals::IdleTotals;
 /// be sent to another thread.
 pub struct ShardParts {
     pub(crate) number: ShardId,
-    /// Everything that was appended to it is committed.
+    /// The shard's log. All records appended to it are committed.
     pub(crate) log: ShardLog,
     pub(crate) state: ShardState,
     pub(crate) idle_totals: IdleTotals,
     pub(crate) space: Space,
     pub(crate) offload: Offload,
-    /// Of a shard that was detached: its sorts and merges, which may be under way.
+    /// For a shard detached from another core: its sort and merge state, including running jobs.
     pub(crate) merger: Option<Box<Merger>>,
-    /// Producer names generated in the log's epoch. Deduplication would confuse two producers with the same name.
+    /// Number of producer names generated in the log's current epoch. Names must stay unique, or
+    /// deduplication would confuse two producers.
     pub(crate) names_generated: u64,
-    /// Until when the readers that a move has closed are expected back, monotonic milliseconds.
+    /// The deadline until which readers disconnected by a shard move are expected to reconnect, in
+    /// monotonic milliseconds.
     pub(crate) readers_expected_until: u64,
 }
 
 impl ShardParts {
-    /// A shard as recovery has found it.
+    /// Creates the parts of a shard from its recovered log and state.
     pub fn new(number: ShardId, log: ShardLog, state: ShardState) -> Self {
         ShardParts {
             number,

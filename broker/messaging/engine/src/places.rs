@@ -1,4 +1,5 @@
-//! Where the sessions are that have left the core which accepted them. Every core has its own copy.
+//! Tracks the current core of each session that has moved away from the core that accepted it.
+//! Every core has its own copy.
 
 use rustc_hash::FxHashMap;
 
@@ -6,19 +7,21 @@ use crate::message::{CoreId, Message, SessionRef};
 
 enum Place {
     Core(CoreId),
-    /// The session is between two cores, and this core keeps its messages to it. They are bounded like any messages to
-    /// a session: receipts by its unanswered SENDs, deliveries by the windows of its consumers.
+    /// The session is moving between cores, and this core buffers its messages to the session. The
+    /// usual bounds apply: receipts are limited by the unanswered SENDs, and deliveries by the
+    /// consumers' delivery windows.
     Moving(Vec<Message>),
 }
 
 /// Where a message to a session goes.
 pub(crate) enum Destination<'a> {
     Core(CoreId),
-    /// To the end of the messages that are kept until the session has arrived.
+    /// The buffer that holds the session's messages until the session has arrived on its new core.
     Kept(&'a mut Vec<Message>),
 }
 
-/// A session has an entry from its first move until it has ended and all its SENDs are answered.
+/// The locations of moved sessions. A session has an entry from its first move until it has ended
+/// and all its SENDs are answered.
 #[derive(Default)]
 pub(crate) struct Places(FxHashMap<SessionRef, Place>);
 
@@ -32,13 +35,15 @@ impl Places {
         }
     }
 
-    /// Keeps the messages to a session from now on. False if they are kept already.
+    /// Starts buffering the messages to a session. Returns `false` if they are already being
+    /// buffered.
     pub(crate) fn pause(&mut self, session: SessionRef) -> bool {
         let before = self.0.insert(session, Place::Moving(Vec::new()));
         !matches!(before, Some(Place::Moving(_)))
     }
 
-    /// The session is on `core` now. Returns the messages that were kept; `None` if it was not moving.
+    /// Records that the session is now on `core`. Returns the buffered messages, or `None` if the
+    /// session was not moving.
     pub(crate) fn resume(&mut self, session: SessionRef, core: CoreId) -> Option<Vec<Message>> {
         match self.0.insert(session, Place::Core(core))? {
             Place::Moving(kept) => Some(kept),

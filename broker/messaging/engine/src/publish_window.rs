@@ -1,24 +1,30 @@
-//! How many bytes of SENDs a core lets wait for their receipts, so that a flood does not delay the other connections.
+//! Limits the bytes of SENDs that may wait for their receipts on a core, so that a high-volume
+//! producer does not delay other connections.
 //!
-//! Each connection has an equal *share*. That is enough for a disk. The speed of a bucket is not known, so in a cluster
-//! the connections that send much also have one *window*, which follows the time that receipts take.
+//! Each connection gets an equal *share* of a fixed budget, which is sufficient for a local disk.
+//! The speed of object storage is unknown, so in a cluster the high-volume connections also share
+//! one adaptive *window*, whose size follows the receipt latency.
 
 use crate::time::Now;
 
-/// Bytes that the publishing connections of a core share, if there are several: two blocks, one that is written and one that
-/// fills meanwhile. With three, a small message beside a flood of 1 MiB ones waits twice as long, for a fifth more of the flood.
+/// Unanswered bytes that a core's publishing connections share if there are several: two blocks,
+/// one being written and one being filled. With three blocks, a small message next to a stream of 1
+/// MiB messages would wait twice as long, for only 20% more throughput.
 const SHARED_BYTES: u64 = 2 << 20;
-/// The same in a cluster, where a receipt takes a tenth of a second: what 300 MB a second have under way.
+/// The unanswered bytes that publishing connections share in a cluster, where a receipt takes about
+/// 100 ms. This allows 300 MB/s.
 const SHARED_BYTES_OF_CLUSTER: u64 = 32 << 20;
-/// What the bytes in the window may add to the time of a receipt, milliseconds.
+/// The queueing delay that the publish window may add to the receipt latency, in milliseconds.
 const DELAY_MS: u64 = 200;
-/// The first and the smallest window.
+/// The initial and minimum size of the publish window, in bytes.
 const WINDOW_MIN: u64 = 1 << 20;
-/// What a connection may send at once beside the window, bytes: its part of the window, within these bounds.
+/// Bounds for the bytes that a connection may send at once without waiting for the window. Within
+/// these bounds, the limit is its equal part of the window.
 const BURST_MIN: u64 = 2 << 10;
 const BURST_MAX: u64 = 32 << 10;
 
-/// Connections of a core that have published in the running second or in the one before it.
+/// Counts the connections of a core that published in the current second and in the previous
+/// second.
 #[derive(Default, Debug)]
 struct Publishers {
     second: u32,
@@ -46,26 +52,29 @@ impl Publishers {
     }
 }
 
-/// Times the answers to the bytes that were unanswered at one moment.
+/// A latency sample, which measures how long it takes to answer all bytes that were unanswered when
+/// the sample began.
 #[derive(Debug)]
 struct Sample {
     began_ms: u64,
     bytes: u64,
     left: u64,
-    /// The window has been full since.
+    /// Whether the window has been full at any time since the sample began.
     was_full: bool,
 }
 
-/// See the module.
+/// An adaptive limit on a core's unanswered SEND bytes, which keeps high-volume producers from
+/// delaying others.
 #[derive(Debug)]
 pub(crate) struct PublishWindow {
     publishers: Publishers,
     size: u64,
     most: u64,
     sample: Option<Sample>,
-    /// The time of a receipt without a queue.
+    /// The receipt latency without queueing delay, in milliseconds.
     base_ms: u64,
-    /// The last time. One slow receipt does not show that the store is slow.
+    /// The latency of the previous sample, kept because a single slow receipt does not prove that
+    /// the store is slow.
     last_ms: u64,
     is_journal_full: bool,
     /// [`SHARED_BYTES`], or more for a disk with a long latency.
@@ -88,7 +97,8 @@ impl Default for PublishWindow {
 }
 
 impl PublishWindow {
-    /// A connection publishes; `last` is the second in which it last did, 0 before its first time.
+    /// Counts a connection as publishing. `last` holds the second in which it last published, or 0
+    /// if it never has.
     #[inline]
     pub(crate) fn note_publisher(&mut self, last: &mut u32, now: Now) {
         self.publishers.note(last, now);
@@ -106,12 +116,13 @@ impl PublishWindow {
         }
     }
 
-    /// A connection that sends less at once does not wait for the window.
+    /// Returns the burst size in bytes. A connection that sends less than this at once does not
+    /// wait for the window.
     pub(crate) fn burst(&self) -> u64 {
         (self.size.min(self.most) / self.publishers.count()).clamp(BURST_MIN, BURST_MAX)
     }
 
-    /// In bytes. It is closed while the journal waits for a round.
+    /// Returns the window size in bytes, which is 0 while the cluster journal is full.
     pub(crate) fn size(&self) -> u64 {
         if self.is_journal_full {
             0
@@ -135,7 +146,8 @@ impl PublishWindow {
         }
     }
 
-    /// Ends a turn with so many unanswered bytes. The window stays below `limit`, at which all connections wait; 0 is none.
+    /// Updates the window at the end of an event loop iteration, given the `unanswered` bytes. The
+    /// window stays below `limit`, at which all connections are throttled; 0 means no limit.
     pub(crate) fn end_turn(&mut self, unanswered: u64, limit: u64, now_ms: u64) {
         if let Some(sample) = self.sample.take_if(|it| it.left == 0) {
             self.resize(&sample, (now_ms - sample.began_ms).max(1));
@@ -156,10 +168,12 @@ impl PublishWindow {
         }
     }
 
-    /// At most doubles or halves, because the times of a bucket vary much.
+    /// Adapts the window size to a latency sample. The size at most doubles or halves, because
+    /// object store latencies vary widely.
     fn resize(&mut self, sample: &Sample, took_ms: u64) {
         let before_ms = std::mem::replace(&mut self.last_ms, took_ms);
-        // The smallest window has next to no queue. Other times have one, which must not count if the store gets faster.
+        // At the minimum window size, the latency has almost no queueing delay. Other samples
+        // include queueing, which must be discounted if the store gets faster.
         if self.size == WINDOW_MIN {
             self.base_ms = took_ms.min(before_ms);
         } else if took_ms < self.base_ms {
@@ -183,7 +197,8 @@ mod tests {
 
     const PIECE: u64 = 10_000;
 
-    /// A flood that keeps the window full, and a store that takes its bytes in order.
+    /// A simulated producer that keeps the window full, and a store that processes its bytes in
+    /// order.
     #[derive(Default)]
     struct Flood {
         window: PublishWindow,

@@ -1,4 +1,4 @@
-//! Answers that are rare enough to be built as whole commands.
+//! Builders for protocol responses that are rare enough to be built as full `BaseCommand`s.
 
 use bytes::Bytes;
 use vela_proto::{self as proto, BaseCommand, ServerError, base_command::Type};
@@ -165,10 +165,11 @@ pub(crate) fn partitions_failed(request_id: u64, error: ServerError, text: Strin
     }
 }
 
-/// Text of a refused lookup.
+/// Builds the error message of a failed lookup.
 ///
-/// The C++ client, and what is built on it, closes its connection over `ServiceNotReady` here, with all other topics on
-/// it, unless the text has a phrase that Pulsar uses while a topic changes its broker.
+/// On `ServiceNotReady`, the C++ client and clients built on it close the connection, disrupting
+/// all other topics on it, unless the message has a phrase that Pulsar uses while a topic changes
+/// its broker.
 fn of_lookup(error: ServerError, message: String) -> String {
     const HARMLESS: &str = "Failed to acquire ownership";
     match error {
@@ -179,7 +180,7 @@ fn of_lookup(error: ServerError, message: String) -> String {
     }
 }
 
-/// `url_tls` is for clients that connect with TLS.
+/// Builds a successful LOOKUP_RESPONSE. The TLS URL in `urls` is for clients that connect with TLS.
 pub(crate) fn lookup(request_id: u64, urls: Urls, through_service_url: bool) -> BaseCommand {
     use proto::command_lookup_topic_response::LookupType;
     BaseCommand {
@@ -210,7 +211,8 @@ pub(crate) fn lookup_failed(request_id: u64, error: ServerError, text: String) -
     }
 }
 
-/// A position as the wire carries it: signed numbers in unsigned fields.
+/// Converts a position to a protocol message id, which stores the signed numbers in unsigned
+/// fields.
 pub(crate) fn message_id(position: Position) -> proto::MessageIdData {
     proto::MessageIdData {
         ledger_id: position.ledger as u64,
@@ -219,7 +221,7 @@ pub(crate) fn message_id(position: Position) -> proto::MessageIdData {
     }
 }
 
-/// The position in a message id of the wire.
+/// Extracts the position from a protocol message id.
 pub(crate) fn position(id: &proto::MessageIdData) -> Position {
     Position::new(id.ledger_id as i64, id.entry_id as i64)
 }

@@ -17,18 +17,19 @@ pub struct RoutingTable {
     owners: Box<[AtomicU16]>,
     /// For each shard, whether this broker has it.
     here: Box<[AtomicBool]>,
-    /// For each shard, whether it was admitted and is not attached yet.
+    /// For each shard, whether this broker has loaded it but not yet attached it to a core.
     arriving: Box<[AtomicBool]>,
     /// For each shard, the broker that it is being released to, or that it was last released to.
     assigned: Box<[AtomicU64]>,
     /// For each shard, whether damage keeps every broker of the cluster from serving it.
     stuck: Box<[AtomicBool]>,
-    /// For each shard, whether it refuses publishes for lack of room on the disk.
+    /// For each shard, whether it rejects publishes because disk space is low.
     short_of_room: Box<[AtomicBool]>,
     cores: CoreId,
-    /// Shards that have left a core since the start.
+    /// Number of times a shard has left a core since startup.
     departures: AtomicU64,
-    /// How many of those have been attached again.
+    /// Number of those departures that have completed. Equals `departures` when no shard is in
+    /// transit.
     arrivals: AtomicU64,
 }
 
@@ -39,12 +40,13 @@ impl Default for RoutingTable {
 }
 
 impl RoutingTable {
-    /// Deals the shards out to the cores in turn.
+    /// Creates a table that assigns the shards to the cores round-robin.
     pub fn new(shards: u32, cores: CoreId) -> Self {
         Self::dealt(shards.max(1), cores.max(1), true)
     }
 
-    /// The table of a broker in a cluster. No shard is here until it is admitted.
+    /// Creates the routing table for a broker in a cluster, which has no shards until they are
+    /// admitted with `admit`.
     pub fn of_cluster(shards: u32, cores: CoreId) -> Self {
         Self::dealt(shards.max(1), cores.max(1), false)
     }
@@ -74,8 +76,8 @@ impl RoutingTable {
         self.cores
     }
 
-    /// The core that has a shard, or that it is on its way to. Core 0 for a shard that does not exist. For a shard of
-    /// another broker it is the core that answers in its place.
+    /// Returns the core that has a shard, or that the shard is moving to; core 0 for an unknown
+    /// shard. For a shard on another broker, returns the core that handles its requests locally.
     pub fn owner(&self, shard: ShardId) -> CoreId {
         let owner = self.owners.get(shard as usize);
         owner.map_or(0, |owner| owner.load(Ordering::SeqCst))
@@ -86,17 +88,20 @@ impl RoutingTable {
         is_set(&self.here, shard)
     }
 
-    /// Names the shards that wait for a lost object or for a repair.
+    /// Sets the shards that no broker can serve until a lost object is restored or a repair has
+    /// run.
     pub fn set_stuck(&self, shards: &[ShardId]) {
         (0..self.shards()).for_each(|shard| set(&self.stuck, shard, shards.contains(&shard)));
     }
 
-    /// Whether a shard is one of those. Requests for it fail at once.
+    /// Returns whether a shard is unavailable because of lost or damaged data. Requests for such a
+    /// shard fail immediately.
     pub fn is_stuck(&self, shard: ShardId) -> bool {
         is_set(&self.stuck, shard) && !self.is_here(shard)
     }
 
-    /// What such a request is told.
+    /// Returns the error message for requests to a shard that is unavailable because of lost or
+    /// damaged data.
     pub fn stuck_refusal(&self, shard: ShardId) -> Option<String> {
         self.is_stuck(shard)
             .then(|| format!("Shard {shard} {STUCK}"))
@@ -106,18 +111,19 @@ impl RoutingTable {
         set(&self.short_of_room, shard, is_short);
     }
 
-    /// Whether any shard is short of room. They all share one disk.
+    /// Returns whether any shard is short of disk space. All shards share one disk.
     pub(crate) fn is_disk_full(&self) -> bool {
         (0..self.shards()).any(|shard| is_set(&self.short_of_room, shard))
     }
 
-    /// Whether a shard is here, and has been attached since it was admitted.
+    /// Returns whether a shard is on this broker, and has been attached to a core since it was
+    /// loaded.
     pub(crate) fn has_arrived(&self, shard: ShardId) -> bool {
         self.is_here(shard) && !is_set(&self.arriving, shard)
     }
 
-    /// A shard that this broker has loaded is on its way to `core`. [`Engine::attach`](crate::Engine::attach) must
-    /// follow there.
+    /// Records that a shard which this broker has loaded is on its way to `core`.
+    /// [`Engine::attach`](crate::Engine::attach) must follow on that core.
     pub fn admit(&self, shard: ShardId, core: CoreId) {
         self.depart(shard, core);
         self.assign(shard, None);
@@ -133,7 +139,7 @@ impl RoutingTable {
         self.arrivals.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Names the broker that the clients of a shard are sent to when they are closed.
+    /// Sets the broker to which a shard's clients are redirected when they are closed.
     pub(crate) fn assign(&self, shard: ShardId, to: Option<BrokerId>) {
         if let Some(assigned) = self.assigned.get(shard as usize) {
             assigned.store(to.unwrap_or(NOBODY), Ordering::SeqCst);
@@ -167,7 +173,7 @@ impl RoutingTable {
         }
     }
 
-    /// A shard that had departed is attached again, or one that was admitted is attached.
+    /// Records that a shard has been attached to a core, after a move or after being loaded.
     pub(crate) fn arrive(&self, shard: ShardId) {
         set(&self.arriving, shard, false);
         self.arrivals.fetch_add(1, Ordering::SeqCst);
@@ -177,7 +183,8 @@ impl RoutingTable {
     ///
     /// Answers collected from all cores cover each shard exactly once if the version is the same before and after.
     pub fn version(&self) -> Option<u64> {
-        // In this order: equal counts then prove that no shard was in transit between the two loads.
+        // Load `arrivals` first: equal counts then prove that no shard was in transit between the
+        // two loads.
         let arrivals = self.arrivals.load(Ordering::SeqCst);
         (self.departures.load(Ordering::SeqCst) == arrivals).then_some(arrivals)
     }

@@ -1,11 +1,13 @@
-//! Pools of the vectors of handled runs, so that the next runs need no allocation.
+//! Pools that recycle the vectors used to batch publishes, receipts, deliveries and acks (runs), to
+//! avoid allocations.
 
 use super::message::{AckedId, Delivery, Publish, Receipt};
 
-/// Bytes that a core keeps for each kind of run.
+/// Maximum bytes of idle vectors that a core keeps in each pool.
 const POOL_BYTES: usize = 256 * 1024;
 
-/// A pool for each kind of run. A run that crosses cores ends in the pool of the core that receives it.
+/// One vector pool for each kind of batch. A vector sent to another core is recycled into that
+/// core's pool.
 #[derive(Default)]
 pub(super) struct Runs {
     pub(super) publishes: Pool<Publish>,
@@ -14,7 +16,8 @@ pub(super) struct Runs {
     pub(super) acks: Pool<AckedId>,
 }
 
-/// Empty vectors. The most recent one is reused first, because it is still in the CPU cache.
+/// A pool of empty vectors. The most recently returned vector is reused first, because it is still
+/// in the CPU cache.
 pub(crate) struct Pool<T> {
     idle: Vec<Vec<T>>,
     bytes: usize,
@@ -30,7 +33,7 @@ impl<T> Default for Pool<T> {
 }
 
 impl<T> Pool<T> {
-    /// A run of these items.
+    /// Collects `items` into a vector, reusing a pooled vector if one is available.
     pub(super) fn run(&mut self, items: impl IntoIterator<Item = T>) -> Vec<T> {
         let Some(mut run) = self.idle.pop() else {
             return items.into_iter().collect();
@@ -40,7 +43,7 @@ impl<T> Pool<T> {
         run
     }
 
-    /// Drops the items of a run, and keeps its memory if there is room.
+    /// Clears a vector, and keeps it for reuse if the pool has capacity.
     pub(super) fn recycle(&mut self, mut run: Vec<T>) {
         let bytes = run.capacity() * size_of::<T>();
         if bytes > 0 && self.bytes + bytes <= POOL_BYTES {

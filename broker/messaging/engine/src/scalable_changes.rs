@@ -1,4 +1,5 @@
-//! Passes a change of a scalable topic's keys on to its segments, its groups and the sessions that follow it.
+//! Propagates changes of a scalable topic's metadata to its segments, its consumer groups and the
+//! sessions that watch its layout.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::session::scalable_lists;
 use crate::shard::Scope;
 
 impl Engine {
-    /// A key of the metadata store has changed. True if it was one of a scalable topic, which nothing else uses.
+    /// Handles a changed metadata key. Returns `true` if the key belongs to a scalable topic, and
+    /// so needs no further handling.
     pub(crate) fn scalable_changed(&mut self, key: &str, value: Option<&Bytes>) -> bool {
         let Some((path, item)) = parse_key(key) else {
             return false;
@@ -34,7 +36,7 @@ impl Engine {
             }
             _ => {}
         }
-        // Sessions that follow a deleted topic get no new layout.
+        // Sessions that watch a deleted topic are not sent a new layout.
         let Some(after) = after else {
             return true;
         };

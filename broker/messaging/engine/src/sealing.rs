@@ -1,10 +1,12 @@
-//! When the shards of a core seal the blocks that are not full.
+//! Decides when the shards of a core seal log blocks that are not full.
 //!
-//! In a cluster all of them share one journal. If that has no beat, its commits set the pace: the shards seal together
-//! when the core's last blocks are committed. So a message on an idle broker waits for nothing, and under load blocks
-//! grow by what arrives during one write. Full blocks never wait.
+//! In a cluster, all shards share one journal. If the journal has no fixed write interval (beat),
+//! its commits set the pace: the shards seal together once the core's previous blocks are
+//! committed. So a message on an idle broker is written immediately, and under load a block
+//! collects what arrives during one write. Full blocks never wait.
 //!
-//! On a disk each shard has its own log. The driver's budget of writes may give them an interval.
+//! On a local disk, each shard has its own log, and the driver's write budget may impose a minimum
+//! interval between small blocks.
 
 use std::collections::BTreeSet;
 
@@ -13,14 +15,16 @@ use vela_log::ShardLog;
 use crate::message::ShardId;
 use crate::time::Now;
 
-/// See the module.
+/// Decides when the shards of a core seal their partly filled log blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Sealing {
-    /// The journal's beat; `None` leaves each log its own.
+    /// The journal's write interval in milliseconds; with `None`, each log uses its own configured
+    /// interval.
     beat_ms: Option<u64>,
-    /// The last of the blocks that were sealed together. The journal commits in order.
+    /// The shard and number of the last of the blocks that were sealed together. The journal
+    /// commits in order, so only this block is awaited.
     awaited: Option<(ShardId, u64)>,
-    /// The shards whose open blocks wait for it.
+    /// The shards whose open blocks wait for the `awaited` block to commit.
     waiting: BTreeSet<ShardId>,
     window_bytes: usize,
     interval_ms: u64,
@@ -35,7 +39,8 @@ impl Sealing {
         (self.window_bytes, self.interval_ms) = (window_bytes, interval_ms);
     }
 
-    /// See [`ShardLog::next_write_within`].
+    /// Returns the bytes that each shard may have in flight to the disk. See
+    /// [`ShardLog::next_write_within`].
     pub(crate) fn window_bytes(&self) -> usize {
         self.window_bytes
     }
@@ -48,7 +53,8 @@ impl Sealing {
         self.awaited
     }
 
-    /// Ends a shard's turn. Returns when its next one is due, if a block waits for the beat.
+    /// Seals a shard's open block at the end of an event loop iteration, if allowed. Returns a
+    /// wakeup time if the block must wait for the write interval.
     pub(crate) fn end_turn(&mut self, shard: ShardId, log: &mut ShardLog, now: Now) -> Option<u64> {
         if let Some(beat_ms) = self.beat_ms {
             log.set_beat(beat_ms);
@@ -57,7 +63,7 @@ impl Sealing {
             return log.end_turn_on_beat(log.config().beat_ms, now.ms, now.wall_ms);
         }
         if self.interval_ms > 0 && !log.is_worth_a_write() {
-            // The shards take turns, so that their writes do not queue on the disk.
+            // Offset each shard's interval, so that the shards' writes do not queue on the disk.
             return log.end_turn_on_beat(self.interval_ms, now.ms, now.ms + u64::from(shard));
         }
         if self.awaited.is_none() {
@@ -68,14 +74,15 @@ impl Sealing {
         None
     }
 
-    /// All shards have ended their turn, and this block is the last to be written.
+    /// Records the last block written in this event loop iteration, whose commit the next blocks
+    /// will wait for.
     pub(crate) fn note_write(&mut self, shard: ShardId, seq: u64) {
         if self.follows_commits() {
             self.awaited.get_or_insert((shard, seq));
         }
     }
 
-    /// Nothing is awaited any more. Returns the shards that need a turn.
+    /// Ends the wait for a commit, and returns the shards that can now seal their open blocks.
     pub(crate) fn release(&mut self) -> BTreeSet<ShardId> {
         self.awaited = None;
         std::mem::take(&mut self.waiting)
@@ -89,7 +96,8 @@ mod tests {
 
     use super::*;
 
-    /// A turn at one and the same time. Returns the records of the block that it writes, and when the next turn is due.
+    /// Runs one event loop iteration at a fixed time. Returns the number of records in the written
+    /// block, and the next wakeup time.
     fn turn(sealing: &mut Sealing, shard: ShardId, log: &mut ShardLog) -> (u32, Option<u64>) {
         assert!(log.append(&Record::TopicDeleted { topic: 1 }).is_ok());
         let due = sealing.end_turn(shard, log, Now { ms: 1, wall_ms: 1 });

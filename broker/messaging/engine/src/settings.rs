@@ -9,10 +9,11 @@ use super::metadata::Rate;
 use vela_config::{self as config, Interceptors, Switch};
 use vela_metadata::policy::AppliedPolicies;
 
-/// Open transactions of a coordinator, whatever `maxActiveTransactionsPerCoordinator` says.
+/// The hard limit on a coordinator's open transactions, regardless of
+/// `maxActiveTransactionsPerCoordinator`.
 const ACTIVE_TRANSACTIONS_MAX: u64 = 10_000;
 
-/// What a throttle does with frames that have been read.
+/// How throttling treats frames that have already been read from the socket.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum PublishPacing {
     /// The frames wait in order; the throttle is checked again after each.
@@ -46,51 +47,59 @@ settings! {
 
     /// Prefix of generated producer names.
     cluster_name: String = settings.cluster_name.clone(),
-    /// The policies of a topic for which neither it nor its namespace sets any.
+    /// The broker-level default policies, which apply where neither a topic nor its namespace sets
+    /// any.
     policies: AppliedPolicies = AppliedPolicies::of(settings),
-    /// `None` = authorization is off.
+    /// The authorizer; `None` if authorization is disabled.
     authorizer: Option<Authorizer> = Authorizer::of(settings),
     /// Largest message, bytes.
     max_message_size: u32 = to_u32(settings.max_message_size),
     /// Connections must authenticate.
     authentication_enabled: bool = settings.authentication_enabled,
-    /// How long the answer to a challenge may take, milliseconds; 0 = expiry is not checked.
+    /// How long a client may take to answer an authentication challenge, in milliseconds; 0
+    /// disables expiry checks.
     authentication_refresh_check_ms: u64 = settings.authentication_refresh_check_seconds.saturating_mul(1000),
     /// The credentials that a proxy forwards are verified.
     authenticate_original_auth_data: bool = settings.authenticate_original_auth_data,
     /// The roles that may act for other clients.
     proxy_roles: ProxyRoles = settings.into(),
-    /// Between keep-alive checks, seconds; 0 = off.
+    /// Interval between keep-alive checks, in seconds; 0 disables them.
     keep_alive_interval_seconds: u32 = to_u32(settings.keep_alive_interval_seconds),
-    /// How long the holder of a contested name may take to answer a PING, milliseconds; 0 = the newcomer fails at once.
+    /// How long the connection that holds a contested producer or consumer name may take to answer
+    /// a PING, in milliseconds. With 0, the new client fails immediately.
     connection_liveness_check_timeout_millis: u32 =
         to_u32(settings.connection_liveness_check_timeout_millis),
-    /// Unanswered SENDs of a connection at which its frames wait; they resume at half of it.
+    /// Number of unanswered SENDs at which a connection is throttled. The connection resumes at
+    /// half of this number.
     max_pending_publish_requests_per_connection: u32 =
         to_u32(settings.max_pending_publish_requests_per_connection),
-    /// A connection whose socket takes no more reads no requests above the high mark (PIP-434).
+    /// Whether a connection with an unwritable socket stops reading requests once its output
+    /// exceeds the high water mark (PIP-434).
     pause_receiving_if_unwritable: bool =
         settings.pulsar_channel_pause_receiving_requests_if_unwritable,
     /// The high mark of a connection's output, in bytes.
     write_buffer_high_water_mark: u32 =
         to_u32(settings.pulsar_channel_write_buffer_high_water_mark),
-    /// Output at which the connection resumes, bytes.
+    /// The low water mark: the pending output, in bytes, at which a paused connection resumes.
     write_buffer_low_water_mark: u32 = to_u32(settings.pulsar_channel_write_buffer_low_water_mark),
-    /// How long its requests are rate limited after that, milliseconds; 0 = not at all.
+    /// How long a connection's requests are rate limited after it resumes, in milliseconds; 0
+    /// disables this cooldown.
     pause_receiving_cooldown_ms: u32 = to_u32(settings.pulsar_channel_pause_receiving_cooldown_ms),
-    /// Requests in each period of that time.
+    /// Number of requests allowed per rate limit period during the cooldown.
     pause_receiving_cooldown_permits: u32 =
         to_u32(settings.pulsar_channel_pause_receiving_cooldown_rate_limit_permits),
-    /// The period, milliseconds.
+    /// Length of the cooldown's rate limit period, in milliseconds.
     pause_receiving_cooldown_period_ms: u32 =
         to_u32(settings.pulsar_channel_pause_receiving_cooldown_rate_limit_period_ms),
     /// Bytes of unanswered SENDs at which connections wait, over all cores; 0 or less = no limit.
     max_message_publish_buffer_bytes: i64 = 0,
-    /// Connections with more than their share of the unanswered SENDs wait for their own.
+    /// Whether a connection that exceeds its share of the unanswered SEND bytes is throttled until
+    /// its own SENDs are answered.
     memory_fairness: bool = settings.memory_fairness == Switch::On,
-    /// What throttles do with frames that have been read.
+    /// How throttling treats frames that have already been read from the socket.
     publish_pacing: PublishPacing = PublishPacing::Frame,
-    /// The largest pool of output of a core, in bytes. Only simulations lower it.
+    /// Maximum size of a core's part of the output memory pool, in bytes. Only simulations lower
+    /// it.
     output_pool_max_bytes: u64 = 1 << 40,
     /// Publish rate of the whole broker, messages per second; 0 = no limit.
     broker_publisher_throttling_max_message_rate: u64 =
@@ -105,7 +114,7 @@ settings! {
     /// Unanswered SENDs of a connection to non-persistent topics beyond which more are dropped.
     max_concurrent_non_persistent_message_per_connection: u32 =
         to_u32(settings.max_concurrent_non_persistent_message_per_connection),
-    /// Inactive topics are closed and never deleted. This wins over policies.
+    /// Whether inactive topics are closed instead of deleted. This takes precedence over policies.
     broker_close_inactive_topics_enabled: bool = settings.broker_close_inactive_topics_enabled,
     /// The interval of the check for inactive topics, milliseconds.
     broker_delete_inactive_topics_frequency_ms: u64 =
@@ -115,7 +124,7 @@ settings! {
     /// The interval of the check for topics to compact, milliseconds; 0 = never.
     compaction_monitor_interval_ms: u64 =
         settings.broker_service_compaction_monitor_interval_in_seconds.saturating_mul(1000),
-    /// Bytes of keys at which a pass of compaction reads no further.
+    /// Memory for keys, in bytes, at which a compaction pass stops reading further entries.
     compaction_key_memory: u64 = settings.compaction_key_memory_mb.saturating_mul(1 << 20),
     /// Compaction keeps messages without a key.
     topic_compaction_retain_null_key: bool = settings.topic_compaction_retain_null_key,
@@ -135,7 +144,8 @@ settings! {
     enable_replicated_subscriptions: bool = settings.enable_replicated_subscriptions,
     /// The time between two snapshots for replicated subscriptions.
     replicated_subscriptions_snapshot_frequency_millis: u64 = settings.replicated_subscriptions_snapshot_frequency_millis,
-    /// After this time an unanswered request for a snapshot may be repeated.
+    /// The time, in seconds, after which an unanswered snapshot request for replicated
+    /// subscriptions may be repeated.
     replicated_subscriptions_snapshot_timeout_seconds: u64 = settings.replicated_subscriptions_snapshot_timeout_seconds,
     /// Where a new replicator begins.
     replication_start_at: config::ReplicationStart = settings.replication_start_at,
@@ -149,7 +159,7 @@ settings! {
     /// Dispatch rates also limit subscriptions that have caught up.
     dispatch_throttling_on_non_backlog_consumer_enabled: bool =
         settings.dispatch_throttling_on_non_backlog_consumer_enabled,
-    /// A subscription with fewer unread entries has caught up.
+    /// A subscription with fewer unread entries than this counts as caught up.
     managed_ledger_cursor_backlogged_threshold: u64 = settings.managed_ledger_cursor_backlogged_threshold.get(),
     /// The broker entry metadata that is stored with each entry.
     broker_entry_metadata: Interceptors = Interceptors::of(settings),
@@ -170,9 +180,10 @@ settings! {
     retention_check_interval_ms: u64 = settings.retention_check_interval_in_seconds.max(1) * 1000,
     /// The interval of a shard's check for segments to drop or clean, milliseconds.
     segment_cleaning_interval_ms: u64 = settings.segment_cleaning_interval_seconds * 1000,
-    /// The read rate of a shard's sorts and merges; 0 = none is made.
+    /// The read rate limit of a shard's sorts and merges, in bytes per second; 0 disables sorts and
+    /// merges.
     segment_cleaning_bytes_per_second: u64 = settings.segment_cleaning_rate_mb << 20,
-    /// Entries at which a ledger is closed.
+    /// Number of entries at which a ledger is closed.
     managed_ledger_max_entries_per_ledger: u32 =
         to_u32(settings.managed_ledger_max_entries_per_ledger),
     /// Age at which a ledger is closed, milliseconds.
@@ -181,17 +192,18 @@ settings! {
     /// Size at which a ledger is closed, bytes.
     managed_ledger_max_size_per_ledger: u64 =
         settings.managed_ledger_max_size_per_ledger_mbytes.saturating_mul(1 << 20),
-    /// Producers and consumers of one connection; 0 = no limit.
+    /// Maximum number of producers and consumers per connection; 0 means no limit.
     max_clients_per_connection: u32 = to_u32(settings.max_clients_per_connection),
-    /// Producers of a topic at once from one address; 0 = no limit.
+    /// Maximum number of concurrent producers on a topic from one address; 0 means no limit.
     max_same_address_producers_per_topic: u32 =
         to_u32(settings.max_same_address_producers_per_topic),
-    /// Consumers of a topic at once from one address; 0 = no limit.
+    /// Maximum number of concurrent consumers on a topic from one address; 0 means no limit.
     max_same_address_consumers_per_topic: u32 =
         to_u32(settings.max_same_address_consumers_per_topic),
-    /// Buckets that the segments of a new scalable topic share.
+    /// Total number of key buckets divided among the segments of a new scalable topic.
     scalable_topic_entry_bucket_budget: u32 = to_u32(settings.scalable_topic_entry_bucket_budget),
-    /// Messages that come due within the tick time of delayed delivery are kept back, too.
+    /// Whether delayed messages that are due within the delayed delivery tick time are also held
+    /// back, so that none is delivered early.
     is_delayed_delivery_deliver_at_time_strict: bool =
         settings.is_delayed_delivery_deliver_at_time_strict,
     /// The age of a delayed message counts from its delivery time.
@@ -202,40 +214,46 @@ settings! {
     ignores_policies: bool = settings.ignores_policies,
     /// The selectors of subscriptions and consumers are applied.
     selectors_enabled: bool = settings.entry_filter_names.0.iter().any(|it| it == "jms"),
-    /// Delayed entries of a subscription that wait in memory; later ones are read again when their time is near.
+    /// Maximum number of a subscription's delayed entries tracked in memory. Later entries are read
+    /// again when their delivery time approaches.
     delayed_delivery_max_entries_in_memory: u32 = 65_536,
     /// Producer names that deduplication remembers per topic.
     broker_deduplication_max_number_of_producers: u32 =
         to_u32(settings.broker_deduplication_max_number_of_producers),
-    /// How long it remembers one that is not connected, milliseconds.
+    /// How long deduplication remembers a disconnected producer, in milliseconds.
     broker_deduplication_producer_inactivity_timeout_ms: u64 =
         settings.broker_deduplication_producer_inactivity_timeout_minutes.saturating_mul(60_000),
     /// Clients may begin transactions.
     transaction_coordinator_enabled: bool = settings.transaction_coordinator_enabled,
-    /// Transactions that a coordinator has open at once.
+    /// Maximum number of open transactions per coordinator.
     max_active_transactions_per_coordinator: usize =
         match settings.max_active_transactions_per_coordinator {
             most @ 1..ACTIVE_TRANSACTIONS_MAX => most,
             _ => ACTIVE_TRANSACTIONS_MAX,
         } as usize,
-    /// Metadata of a consumer (names and values), bytes.
+    /// Maximum size of a consumer's metadata (keys and values), in bytes.
     max_consumer_metadata_size: u32 = to_u32(settings.max_consumer_metadata_size),
-    /// Entries a Shared consumer gets in one turn.
+    /// Maximum number of entries that a Shared consumer receives before round-robin dispatch moves
+    /// to the next consumer.
     dispatcher_max_round_robin_batch_size: u32 =
         to_u32(settings.dispatcher_max_round_robin_batch_size),
-    /// Patterns of topic names are applied here; else clients get whole lists and there are no watchers.
+    /// Whether the broker applies topic name patterns. Otherwise clients get unfiltered lists, and
+    /// topic list watchers are unavailable.
     enable_broker_side_subscription_pattern_evaluation: bool =
         settings.enable_broker_side_subscription_pattern_evaluation,
     /// Clients may watch topic lists.
     enable_broker_topic_list_watcher: bool = settings.enable_broker_topic_list_watcher,
-    /// Longest pattern that is applied here, characters.
+    /// Maximum length of a topic pattern that the broker applies, in characters.
     subscription_pattern_max_length: u32 = to_u32(settings.subscription_pattern_max_length),
-    /// Exclusive and Failover: permits are checked before every entry, not once for a run of entries.
+    /// For Exclusive and Failover subscriptions: whether permits are checked before every entry,
+    /// instead of once per group of consecutive entries.
     precise_dispatcher_flow_control: bool = settings.precise_dispatcher_flow_control,
-    /// From a change of a Failover subscription's active consumer until it is served, milliseconds.
+    /// Delay before a Failover subscription's new active consumer receives messages, in
+    /// milliseconds.
     active_consumer_failover_delay_time_millis: u64 =
         settings.active_consumer_failover_delay_time_millis,
-    /// Failover on partitions, too, chooses by a ring of hashes rather than by the partition's index.
+    /// Whether Failover subscriptions on partitions also choose the active consumer by consistent
+    /// hashing, instead of by partition index.
     active_consumer_failover_consistent_hashing: bool =
         settings.active_consumer_failover_consistent_hashing,
     /// Key_Shared subscriptions are served.
@@ -243,7 +261,7 @@ settings! {
     /// The keys of Key_Shared subscriptions are assigned by consistent hashing, not by halving ranges.
     subscription_key_shared_use_consistent_hashing: bool =
         settings.subscription_key_shared_use_consistent_hashing,
-    /// Points of a consumer on the ring of hashes.
+    /// Number of points per consumer on the consistent hash ring.
     subscription_key_shared_consistent_hashing_replica_points: u32 =
         to_u32(settings.subscription_key_shared_consistent_hashing_replica_points),
     /// Entries per consumer that may wait on a Key_Shared subscription while reading continues; 0 = no limit.
@@ -256,9 +274,11 @@ settings! {
     unload_topics_at_once: bool = settings.fault_unload_topics,
     /// Log bytes between two index checkpoints of a shard.
     checkpoint_interval_bytes: u64 = 128 << 20,
-    /// Bytes of a checkpoint that a core encodes per millisecond, which takes about a seventh of that time.
+    /// Checkpoint bytes that a core encodes per millisecond. Encoding this much takes about a
+    /// seventh of a millisecond.
     checkpoint_bytes_per_ms: usize = 64 << 10,
-    /// Packed topics of a shard that are worth a catalog.
+    /// Minimum number of a shard's unloaded topics for which writing their state to a catalog file
+    /// is worthwhile.
     catalog_topics_min: usize = if settings.fault_unload_topics { 1 } else { 1024 },
 }
 
@@ -295,7 +315,7 @@ pub struct ServiceAddress {
     pub port: u16,
     /// The port with TLS; 0 = it is off.
     pub port_tls: u16,
-    /// A port of each core's own, by core; empty = lookups answer with the shared port.
+    /// The dedicated port of each core, indexed by core. If empty, lookups return the shared port.
     pub core_ports: Vec<u16>,
     /// Other addresses, by the listener that a client names.
     pub listeners: Arc<Listeners>,

@@ -1,4 +1,4 @@
-//! How an engine is made.
+//! Construction of an engine.
 
 use std::sync::Arc;
 
@@ -13,13 +13,13 @@ use super::{
 /// How one core's engine is set up.
 #[derive(Clone)]
 pub struct EngineConfig {
-    /// This core.
+    /// The id of the core that runs the engine.
     pub core: CoreId,
-    /// Which core owns which shard.
+    /// The routing table, which maps each shard to its core.
     pub routing: Arc<RoutingTable>,
-    /// Settings.
+    /// The broker's settings.
     pub settings: Arc<Settings>,
-    /// What lookups answer.
+    /// The addresses that lookups return to clients.
     pub service: ServiceAddress,
     /// Uncommitted log bytes of a shard at which publishing sessions wait.
     pub log_budget: usize,
@@ -28,7 +28,7 @@ pub struct EngineConfig {
 }
 
 impl Engine {
-    /// An engine with the shards that the routing table gives its core, as recovery has found them.
+    /// Creates an engine with the recovered shards that the routing table assigns to its core.
     pub fn new(
         config: EngineConfig,
         shards: Vec<(ShardId, ShardLog, ShardState)>,

@@ -3,7 +3,7 @@
 /// The moment of an event, on two clocks.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct Now {
-    /// Milliseconds on a clock that never goes back; its zero means nothing.
+    /// Milliseconds on a monotonic clock with an arbitrary origin.
     pub ms: u64,
     /// Milliseconds since the Unix epoch.
     pub wall_ms: u64,
@@ -27,7 +27,8 @@ const STEP_MS: u64 = 100;
 pub(crate) struct WallOffset(u64);
 
 impl WallOffset {
-    /// `now` with the same offset as the last time, unless the wall clock was set in between.
+    /// Returns `now` with the same clock offset as in the previous call, unless the wall clock has
+    /// jumped since.
     pub(crate) fn steady(&mut self, now: Now) -> Now {
         if now.ms.wrapping_add(self.0).abs_diff(now.wall_ms) >= STEP_MS {
             self.0 = now.wall_ms.wrapping_sub(now.ms);

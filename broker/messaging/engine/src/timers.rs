@@ -7,33 +7,34 @@ use vela_log::transactions::TxnId;
 
 use crate::keys::{SubscriptionKey, TopicKey};
 
-/// What a shard does at a later time. A timer may outlive its topic or subscription: its keys then find nothing.
+/// A deferred action of a shard. A timer may outlive its topic or subscription, in which case its
+/// keys match nothing.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub(crate) enum Timer {
     /// A timer of one topic.
     Topic(TopicKey, TopicTimer),
     /// Blocks that could not be read are requested again.
     Reread,
-    /// Openings that have waited too long for metadata are refused.
+    /// Reject the producers and consumers that have waited too long for metadata.
     Openings,
-    /// Definitions with an unknown outcome are written again.
+    /// Retry the writes of partitioned or scalable topic definitions whose outcome is unknown.
     Definitions,
-    /// What was found damaged is requested again.
+    /// Retry reading data that was found damaged.
     Recheck,
     /// A periodic check begins or continues.
     Sweep(Check),
-    /// The same for the idle topics.
+    /// Begin or continue a periodic check of the unloaded (idle) topics.
     IdleSweep(Check),
     /// A periodic check begins again with the first topic.
     RestartSweep(Check),
-    /// Idle topics whose replicators have a backlog are loaded, from this one on.
+    /// Load the unloaded topics that have a replication backlog, starting at this topic id.
     LoadBehind(TopicId),
 }
 
-/// What a topic does at a later time.
+/// A deferred action of a topic.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub(crate) enum TopicTimer {
-    /// The publish rate has tokens for the connections that it holds.
+    /// Resume the connections throttled by the topic's publish rate, which has tokens again.
     PublishRate,
     /// Deduplication forgets producers that have been inactive for too long.
     InactiveProducers,
@@ -41,21 +42,24 @@ pub(crate) enum TopicTimer {
     Failover(SubscriptionKey),
     /// Delayed messages may be due.
     Delayed(SubscriptionKey),
-    /// A subscription that is paused for lack of memory asks again, or frees leftovers.
+    /// Retry a subscription that is paused for lack of memory, or free its leftover memory.
     SubscriptionMemory(SubscriptionKey),
     /// A non-durable subscription is deleted unless its consumer has reconnected.
     Orphan(SubscriptionKey),
-    /// Consumers that wait with a suspect of a lost delivery may go on.
+    /// Resume the consumers that were paused while holding a suspect message, redelivered after
+    /// another consumer lost its connection.
     Trials(SubscriptionKey),
-    /// A replicator asks for a reader again, or is deleted.
+    /// Announce a replicator to the replication sender again, or delete the replicator.
     Replicator(SubscriptionKey),
-    /// A sealed segment checks that the metadata says whether a subscription has drained it.
+    /// Check that the metadata correctly records whether a subscription has drained this sealed
+    /// segment.
     Mark(SubscriptionKey),
-    /// A sealed segment checks whether the errors of SENDs must still wait.
+    /// Check whether a sealed segment must still withhold the errors for rejected SENDs.
     Withheld,
-    /// A transaction of this coordinator times out, or its topics are told the outcome again.
+    /// Time out a transaction of this coordinator, or resend its outcome to the participating
+    /// topics.
     Transaction(TxnId),
-    /// The coordinators of transactions that stay open are asked about them.
+    /// Ask the coordinators for the outcome of transactions that are still open on this topic.
     OpenTransactions,
     /// Replicated subscriptions take a snapshot, and send their updates.
     ReplicatedSubscriptions,

@@ -1,4 +1,5 @@
-//! Evaluation in three-valued logic. Each function returns `None` when the budget has run out.
+//! Evaluates selectors in SQL's three-valued logic. Each function returns `None` when the
+//! evaluation budget is exhausted.
 
 use vela_codec::headers::Headers;
 
@@ -12,7 +13,7 @@ pub(crate) struct Evaluation<'a> {
     is_strict: bool,
 }
 
-/// `OR` if true is `decisive`, else `AND`.
+/// Combines `parts` with short-circuiting: as `OR` if `decisive` is true, and as `AND` otherwise.
 fn join(decisive: bool, parts: impl IntoIterator<Item = Option<Truth>>) -> Option<Truth> {
     let mut all = Some(!decisive);
     for part in parts {

@@ -1,4 +1,5 @@
-//! The keys by which a subscription or a consumer asks for a selector. They are those of the client pulsar-jms.
+//! Message filters configured through the properties of a subscription or consumer. The property
+//! keys are those of the pulsar-jms client.
 
 use vela_codec::headers::Headers;
 
@@ -8,7 +9,8 @@ use crate::{Budget, Selector, SelectorError};
 const SELECTOR: &str = "jms.selector";
 const OWN_CONNECTION: &str = "jms.filter.JMSConnectionID";
 
-/// What the properties of a subscription or a consumer select. The default selects everything.
+/// The message filter defined by the properties of a subscription or consumer. The default accepts
+/// every message.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Filter {
     selector: Option<Selector>,
@@ -28,7 +30,8 @@ fn is_true(properties: &[(String, String)], key: &str) -> bool {
 }
 
 impl Filter {
-    /// Reads the properties. They have no effect unless filters are `enabled`, and they say `jms.filtering=true`.
+    /// Builds a filter from properties. They take effect only if filters are `enabled` and the
+    /// properties include `jms.filtering=true`.
     ///
     /// # Errors
     /// The selector is malformed.
@@ -47,7 +50,8 @@ impl Filter {
         })
     }
 
-    /// Whether the properties have a selector without effect.
+    /// Returns whether the properties contain a selector that is ignored, because filtering is not
+    /// enabled.
     pub fn is_ignored(properties: &[(String, String)], enabled: bool) -> bool {
         get(properties, SELECTOR)
             .or(get(properties, OWN_CONNECTION))
@@ -55,22 +59,25 @@ impl Filter {
             && !(enabled && is_true(properties, "jms.filtering"))
     }
 
-    /// Whether any message can fail it.
+    /// Returns whether the filter can reject any message.
     pub fn selects(&self) -> bool {
         self.selector.is_some() || self.excluded.is_some()
     }
 
-    /// Whether its consumer wants other messages acknowledged, rather than kept for other consumers.
+    /// Returns whether rejected messages are acknowledged, instead of being kept for other
+    /// consumers.
     pub fn drops(&self) -> bool {
         self.drops
     }
 
-    /// Whether its consumer is a JMS client, which filters the messages of a batch by itself.
+    /// Returns whether the consumer is a JMS client, which filters the messages within a batch
+    /// itself.
     pub fn is_jms(&self) -> bool {
         self.is_jms
     }
 
-    /// `None` if the budget has run out.
+    /// Returns whether a message passes the filter, or `None` if the evaluation budget is
+    /// exhausted.
     pub fn matches(&self, message: &Headers<'_>, budget: &mut Budget) -> Option<bool> {
         budget.spend(1)?;
         if let Some(own) = &self.excluded
@@ -83,7 +90,7 @@ impl Filter {
             .map_or(Some(true), |it| it.matches(message, budget))
     }
 
-    /// An upper bound of its memory on the heap, in bytes.
+    /// Returns an upper bound on the filter's heap memory, in bytes.
     pub fn bytes(&self) -> usize {
         self.selector.as_ref().map_or(0, Selector::bytes)
             + self.excluded.as_ref().map_or(0, String::len)

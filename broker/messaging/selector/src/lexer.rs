@@ -5,7 +5,7 @@ use crate::SelectorError;
 const KEYWORDS: [&str; 11] = [
     "AND", "BETWEEN", "ESCAPE", "FALSE", "IN", "IS", "LIKE", "NOT", "NULL", "OR", "TRUE",
 ];
-/// Longer ones come first.
+/// The operator and punctuation symbols. Longer symbols come first, so that the longest match wins.
 const SYMBOLS: [&str; 15] = [
     "<>", "<=", ">=", "!=", "=", "<", ">", "+", "-", "*", "/", "%", "(", ")", ",",
 ];
@@ -16,14 +16,14 @@ pub(crate) enum Token {
     Word(&'static str),
     Name(String),
     Text(String),
-    /// Without a sign.
+    /// An unsigned integer literal. A sign is a separate token.
     Integer(u64),
     Float(f64),
 }
 
 type Scanned<'a, T> = Result<(T, &'a str), &'static str>;
 
-/// All tokens, each with its offset.
+/// Splits a selector into tokens, each with its byte offset.
 pub(crate) fn tokens(text: &str) -> Result<Vec<(usize, Token)>, SelectorError> {
     let (mut all, mut rest) = (Vec::new(), text.trim_start());
     while !rest.is_empty() {
@@ -65,7 +65,7 @@ fn token(text: &str) -> Scanned<'_, Token> {
     }
 }
 
-/// A doubled quote stands for itself.
+/// Scans a quoted string or name. A doubled quote character stands for one literal quote.
 fn quoted(mut text: &str, quote: char) -> Scanned<'_, String> {
     let mut parts = Vec::new();
     while let Some(inner) = text.strip_prefix(quote) {
@@ -76,7 +76,7 @@ fn quoted(mut text: &str, quote: char) -> Scanned<'_, String> {
     Ok((parts.join(&quote.to_string()), text))
 }
 
-/// A literal of Java: decimal, hexadecimal or octal, with or without the suffix of its type.
+/// Scans a Java numeric literal: decimal, hexadecimal or octal, with an optional type suffix.
 fn number(text: &str) -> Scanned<'_, Token> {
     let (is_hex, mut last) = (text.starts_with("0x") || text.starts_with("0X"), ' ');
     let end = text.find(|it| {

@@ -18,16 +18,16 @@ use self::evaluation::Evaluation;
 pub use self::filter::Filter;
 use self::parser::Expression;
 
-/// Bytes of a selector. A longer one is refused.
+/// Maximum length of a selector, in bytes.
 const LENGTH_MAX: usize = 8 << 10;
-/// The steps of a [`Budget`].
+/// Maximum number of evaluation steps that a [`Budget`] allows.
 const STEPS_MAX: usize = 2_000_000;
 
-/// Why a text is no selector.
+/// A syntax error in a message selector.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the selector has an error at character {at}: {problem}")]
 pub struct SelectorError {
-    /// Counted from 1.
+    /// The 1-based character position of the error.
     at: usize,
     problem: String,
 }
@@ -49,7 +49,7 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// The steps so far.
+    /// Returns the number of evaluation steps used so far.
     pub fn used(&self) -> usize {
         self.used
     }
@@ -66,12 +66,12 @@ impl Budget {
 pub struct Selector {
     condition: Expression,
     length: usize,
-    /// A property without a type is always text, as JMS demands.
+    /// Whether a property without a declared type is always treated as a string, as JMS requires.
     is_strict: bool,
 }
 
 impl Selector {
-    /// `None` for a blank text, which selects everything.
+    /// Parses a selector. Returns `None` for a blank text, which selects every message.
     ///
     /// # Errors
     /// The text is malformed, too long, or nested too deeply.
@@ -99,7 +99,7 @@ impl Selector {
         Some(truth == Some(true))
     }
 
-    /// An upper bound of its memory, in bytes.
+    /// Returns an upper bound on the parsed selector's memory, in bytes.
     pub fn bytes(&self) -> usize {
         self.length * 2 * size_of::<Expression>()
     }

@@ -5,16 +5,17 @@ use crate::Budget;
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Piece {
     Byte(u8),
-    /// `_`
+    /// The `_` wildcard, which matches exactly one character.
     Character,
-    /// `%`
+    /// The `%` wildcard, which matches any sequence of characters.
     Anything,
 }
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Pattern(Vec<Piece>);
 
-/// The text after its first character. A malformed character has four bytes at most.
+/// Returns the text after its first UTF-8 character. A malformed character is limited to four
+/// bytes.
 fn advance(text: &[u8]) -> Option<&[u8]> {
     let continued = text
         .iter()
@@ -25,7 +26,7 @@ fn advance(text: &[u8]) -> Option<&[u8]> {
 }
 
 impl Pattern {
-    /// `None` if nothing follows an escape character.
+    /// Parses a `LIKE` pattern. Returns `None` if the pattern ends with the escape character.
     pub(crate) fn new(text: &str, escape: Option<char>) -> Option<Self> {
         let (mut pieces, mut rest) = (Vec::new(), text.chars());
         while let Some(next) = rest.next() {
@@ -39,7 +40,8 @@ impl Pattern {
         Some(Self(pieces))
     }
 
-    /// A mismatch returns only to the last `%`, so there is no exponential case.
+    /// Returns whether `text` matches, or `None` if the budget is exhausted. A mismatch backtracks
+    /// only to the last `%`, so matching is never exponential.
     pub(crate) fn matches(&self, mut text: &[u8], budget: &mut Budget) -> Option<bool> {
         let (mut pieces, mut retry) = (self.0.as_slice(), None);
         loop {

@@ -1,4 +1,5 @@
-//! The grammar, by recursive descent. A chain of operators is a list, so only nesting makes a tree deep.
+//! A recursive descent parser for selectors. Operator chains are stored as lists, so only explicit
+//! nesting makes the tree deep.
 
 use std::iter::Peekable;
 use std::vec::IntoIter;
@@ -9,7 +10,7 @@ use crate::like::Pattern;
 use crate::value::{Operator, Relation};
 use crate::variable::Variable;
 
-/// Levels of parentheses, `NOT` and signs. A selector with more is refused.
+/// Maximum nesting depth of parentheses, `NOT` and unary signs in a selector.
 const DEPTH_MAX: usize = 32;
 
 const NO_NAME: &str = "expected a name; one with a hyphen stands in backticks";
@@ -39,10 +40,10 @@ pub(crate) enum Expression {
     Variable(Variable),
     Arithmetic(Box<Self>, Vec<(Operator, Self)>),
     Comparison(Relation, Box<[Self; 2]>),
-    /// The subject, and its two bounds.
+    /// A `BETWEEN` test: the tested expression, the lower bound and the upper bound.
     Between(Box<[Self; 3]>),
     Outside(Box<[Self; 3]>),
-    /// The list is sorted.
+    /// An `IN` test: the tested expression, and the sorted list of allowed strings.
     In(Box<Self>, Vec<String>),
     Like(Box<Self>, Pattern),
     IsNull(Box<Self>),
@@ -142,7 +143,7 @@ impl Parser<'_> {
         }
     }
 
-    /// What a rule parses, and its offset.
+    /// Runs a grammar rule, and returns the start offset with the parsed expression.
     fn placed(&mut self, rule: fn(&mut Self) -> Parsed) -> Parsed<(usize, Expression)> {
         Ok((self.offset(), rule(self)?))
     }
@@ -195,7 +196,8 @@ impl Parser<'_> {
         let (at, subject) = self.placed(Self::sum)?;
         if let Some(relation) = self.one_of(&RELATIONS) {
             let other = self.sum()?;
-            // `event-type = 'a'` is a subtraction, and would select nothing.
+            // Reject comparing a number with a string or boolean: `event-type = 'a'` parses as a
+            // subtraction, and would silently select nothing.
             if subject.is_number() && matches!(other, Expression::Text(_) | Expression::Boolean(_))
             {
                 return self.fail(at, NO_NAME);

@@ -1,10 +1,10 @@
-//! Values, and what operators make of them.
+//! The values of selector expressions, and the comparison and arithmetic operators on them.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::str::FromStr;
 
-/// `None` is SQL's *unknown*.
+/// A three-valued truth value, where `None` is SQL's *unknown*.
 pub(crate) type Truth = Option<bool>;
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -33,7 +33,8 @@ pub(crate) enum Value<'a> {
     Integer(i64),
     Float(f64),
     Text(Cow<'a, [u8]>),
-    /// Text that is read as a number or a boolean where it meets one.
+    /// A property without a declared type. The text is parsed as a number or boolean when it is
+    /// combined with one.
     Untyped(&'a [u8]),
 }
 
@@ -87,12 +88,14 @@ impl Value<'_> {
             .or_else(|| Some(self.truth()?.cmp(&other.truth()?)))
     }
 
-    /// No relation holds between values of unlike types.
+    /// Evaluates a comparison. The result is unknown if either value is null, and false for values
+    /// of different types.
     pub(crate) fn is(&self, relation: Relation, other: &Self) -> Truth {
         let order = match (self, other) {
             (Self::Null, _) | (_, Self::Null) => return None,
             (_, Self::Text(text)) => self.text().map(|it| it.cmp(text)),
-            // Long identifiers and versions look like numbers.
+            // Compare two untyped values for equality as text, because long identifiers and
+            // versions can look like numbers.
             (Self::Untyped(a), Self::Untyped(b))
                 if matches!(relation, Relation::Equal | Relation::Unequal) =>
             {

@@ -1,4 +1,5 @@
-//! The names in a selector. Headers and types are where the client pulsar-jms puts them.
+//! The identifiers in a selector. JMS headers and property types are read from where the pulsar-jms
+//! client stores them.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -7,7 +8,8 @@ use vela_codec::headers::Headers;
 use crate::Budget;
 use crate::value::{Value, parse};
 
-/// The property with this suffix has another one's type. The spelling is that client's.
+/// The suffix of a property that holds another property's type. The misspelling comes from the
+/// pulsar-jms client.
 const TYPE_SUFFIX: &[u8] = b"_jsmtype";
 
 #[derive(Debug, Clone, PartialEq)]
@@ -30,7 +32,8 @@ pub(crate) struct Property<'a> {
 }
 
 impl<'a> Property<'a> {
-    /// Of equal names the last counts, as in the clients. `None` if the budget has run out.
+    /// Looks up a message property and its type. If a name occurs twice, the last value wins, as in
+    /// the clients. Returns `None` if the budget is exhausted.
     pub(crate) fn find(message: &Headers<'a>, name: &str, budget: &mut Budget) -> Option<Self> {
         budget.spend(message.properties.len() * (1 + name.len() / 64) / 2)?;
         let mut found = Self::default();
@@ -79,7 +82,7 @@ impl Variable {
         }
     }
 
-    /// `None` if the budget has run out.
+    /// Returns the variable's value for a message, or `None` if the evaluation budget is exhausted.
     pub(crate) fn read<'a>(
         &self,
         message: &Headers<'a>,

@@ -13,14 +13,15 @@ use super::wire::{self, Word};
 use crate::client::SessionRef;
 use vela_log::Position;
 
-/// The answer to a [`super::Request`].
+/// The response to an admin [`super::Request`].
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Answer {
     /// The request was carried out and is committed.
     Done,
     /// There is no such topic.
     NoTopic,
-    /// The shard is neither on this broker nor coming to it. Nothing was done.
+    /// This broker does not own the shard, and the shard is not moving here. The request had no
+    /// effect.
     NotOwner,
     /// There is no such subscription.
     NoSubscription,
@@ -32,63 +33,63 @@ pub enum Answer {
     Replicated(bool),
     /// The numbers of connected clients.
     Clients {
-        /// Producers.
+        /// Number of connected producers.
         producers: usize,
-        /// Consumers.
+        /// Number of connected consumers.
         consumers: usize,
     },
     /// Topics were created; those listed existed before.
     Created {
-        /// Full names.
+        /// Full names of the topics that already existed.
         existed: Vec<String>,
     },
-    /// Nothing of this subscription is old enough.
+    /// The subscription has no message old enough to expire.
     NothingToExpire {
-        /// The subscription.
+        /// The subscription's name.
         subscription: String,
     },
     /// Another request is moving the cursor.
     Busy {
-        /// The subscription.
+        /// The subscription's name.
         subscription: String,
     },
-    /// The request cannot be done, and why.
+    /// The request failed. Holds the error message.
     Failed(String),
-    /// The request does not apply to this kind of topic, and why.
+    /// The request does not apply to this kind of topic. Holds the error message.
     NotAllowed(String),
-    /// The request would exceed a limit, and why.
+    /// The request would exceed a limit. Holds the error message.
     TooLarge(String),
-    /// Too many other requests are in progress; this one may be retried.
+    /// Too many other requests are in progress. The caller may retry.
     Crowded(String),
-    /// The request conflicts with another operation in progress, and why.
+    /// The request conflicts with another operation in progress. Holds the error message.
     Conflict(String),
-    /// Bytes.
+    /// A size in bytes.
     Size(u64),
-    /// About a transaction.
+    /// The response to a transaction request.
     Transaction(super::transactions::TransactionAnswer),
     /// The analysis of a backlog.
     Backlog(BacklogAnalysis),
-    /// The entries that wait for their delivery times.
+    /// The delayed entries that are not due yet.
     Scheduled(super::Scheduled),
     /// Entries that are damaged or missing.
     Unreadable(Box<super::Unreadable>),
-    /// The use of a segment.
+    /// The traffic and state of a segment of a scalable topic.
     Usage(super::SegmentUsage),
-    /// What a segment passes on.
+    /// The state that a segment of a scalable topic passes on to its child segments.
     Heritage(Box<super::Heritage>),
-    /// The largest groups of a topic.
+    /// The sizes of the largest consumer groups of a scalable topic.
     GroupSizes(crate::layout::scalable::scaling::GroupSizes),
-    /// Names.
+    /// A list of topic or subscription names.
     Names(Vec<String>),
     /// Counters by resource group.
     GroupUsage(Vec<(String, super::GroupUsage)>),
     /// Shards and their topics.
     Inventory(Vec<ShardInventory>),
-    /// Small named values.
+    /// The properties of a topic or subscription.
     Properties(BTreeMap<String, String>),
     /// A message id.
     Id {
-        /// The entry; entry -1 of a ledger is before its first.
+        /// The entry's position. Entry id -1 means before the first entry of the ledger.
         position: Position,
         /// Messages in the entry, if it is a batch.
         batch: Option<i32>,
@@ -101,56 +102,58 @@ pub enum Answer {
         #[serde(with = "wire::bytes")]
         data: Bytes,
     },
-    /// Calls to other brokers.
+    /// Calls that the HTTP thread must make to other brokers on behalf of the core.
     #[serde(skip)]
     Calls(Vec<super::calls::Call>),
-    /// Replicators that have work and no reader.
+    /// Replicators that have entries to send, but whose cursor is not being read yet.
     #[serde(skip)]
     Wanted(Vec<super::replication::Wanted>),
-    /// The tallies of namespaces, in the order of the request.
+    /// The topic counts of the requested namespaces, in request order.
     #[serde(skip)]
     Tallies(Vec<crate::watch::Tally>),
     /// The status of the last compaction.
     Compaction(CompactionStatus),
     /// The status of the last request to offload.
     Offload(OffloadStatus),
-    /// Counters and rates.
+    /// The statistics of a topic.
     Stats(Box<TopicStats>),
-    /// Counters and rates of a part of the topics.
+    /// One page of topic metrics.
     #[serde(skip)]
     Metrics(Page),
-    /// Connections that are held.
+    /// One page of throttled connections.
     #[serde(skip)]
     Held(HeldPage),
-    /// The diagnosis of a part of the topics.
+    /// One page of diagnosis results, which explain why clients are waiting.
     #[serde(skip)]
     Findings(FindingsPage),
     /// The ledgers and cursors of the topic.
     Internal(Box<InternalStats>),
-    /// Peers of sessions; `None` for a session that has ended.
+    /// The address and client version of each requested session; `None` for a session that has
+    /// ended.
     Sessions(Vec<Option<SessionInfo>>),
 }
 
-/// A shard that a core had when it was asked.
+/// The topic list of one shard, as reported by the core that owned the shard when the request
+/// arrived.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ShardInventory {
     /// The shard's number.
     pub shard: u32,
-    /// The full names of its topics in the namespace.
+    /// The full names of the shard's topics in the requested namespace.
     pub topics: Vec<String>,
-    /// Why it does not know its topics, if it is damaged.
+    /// If the shard is damaged, the reason why it cannot list its topics.
     pub damage: Option<String>,
 }
 
-/// The verdicts of selectors, in messages or in entries.
+/// Counts of messages or entries by the result of selector filtering.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FilterCounts {
-    /// Selected by a consumer.
+    /// Number accepted by a consumer's selector.
     pub accepted: u64,
-    /// Acknowledged without a delivery.
+    /// Number rejected by a selector, and acknowledged without being delivered.
     pub rejected: u64,
-    /// Kept for another consumer.
+    /// Number rescheduled for delivery to another consumer.
     pub rescheduled: u64,
 }
 
@@ -166,23 +169,24 @@ impl std::ops::AddAssign for FilterCounts {
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BacklogAnalysis {
-    /// Entries that are not acknowledged as a whole.
+    /// Number of entries that are not fully acknowledged.
     pub entries: u64,
-    /// Messages in them.
+    /// Number of messages in the unacknowledged entries.
     pub messages: u64,
     /// The scanned entries that are markers.
     pub markers: u64,
-    /// What selectors make of the messages.
+    /// The results of selector filtering, counted by message.
     pub filtered_messages: FilterCounts,
-    /// The same for entries, each by its best message.
+    /// The results of selector filtering, counted by entry. An entry counts as the most favorable
+    /// result among its messages.
     pub filtered_entries: FilterCounts,
-    /// The first and the last of the entries.
+    /// The positions of the first and the last scanned entry.
     pub range: Option<(Position, Position)>,
     /// The scan reached a limit before the end of the backlog.
     pub aborted: bool,
 }
 
-/// The peer of a connection.
+/// The remote address and client version of a connection.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SessionInfo {
@@ -196,13 +200,14 @@ pub struct SessionInfo {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TopicStats {
-    /// The name of the broker that they are from, if that is another one.
+    /// The name of the broker that supplied these statistics, if it is not this broker.
     pub owner: Option<String>,
     /// Messages published per second.
     pub rate_in: f64,
     /// Bytes published per second.
     pub throughput_in: f64,
-    /// Messages per second that no consumer could take, on a non-persistent topic.
+    /// Messages dropped per second because no consumer could receive them, on a non-persistent
+    /// topic.
     pub drop_rate: f64,
     /// Messages published since the topic was loaded.
     pub messages_in: u64,
@@ -210,23 +215,24 @@ pub struct TopicStats {
     pub bytes_in: u64,
     /// Messages delivered since the topic was loaded, also to subscriptions that were deleted.
     pub messages_out: u64,
-    /// Bytes of those messages.
+    /// Bytes delivered since the topic was loaded.
     pub bytes_out: u64,
     /// Bytes that the slowest durable subscription has not acknowledged.
     pub backlog_size: u64,
     /// Bytes stored.
     pub storage_size: u64,
-    /// Bytes of those in ledgers that are read from the bucket.
+    /// The part of the stored bytes that is in ledgers offloaded to object storage.
     pub offloaded_size: u64,
-    /// Times the publish rate held a connection.
+    /// Number of times the publish rate limit throttled a connection.
     pub rate_limited: u64,
-    /// [Discards](crate::discards) since the topic was loaded, by the names of their reasons.
+    /// Counts of [discarded messages](crate::discards) since the topic was loaded, keyed by reason.
     pub discarded: BTreeMap<String, u64>,
     /// The topic's backlog quotas.
     pub quota: QuotaStats,
-    /// Wall clock when it was created, milliseconds.
+    /// The topic's creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// Wall clock of the last publish, milliseconds; 0: none since it was loaded.
+    /// Time of the last publish, in milliseconds since the Unix epoch; 0 if there was none since
+    /// the topic was loaded.
     pub last_publish_ms: u64,
     /// A chunk of a chunked message was published.
     pub chunked: bool,
@@ -234,13 +240,14 @@ pub struct TopicStats {
     pub deduplication: bool,
     /// Connected producers.
     pub publishers: Vec<ProducerStats>,
-    /// Replicators in both directions, by the other cluster. They are neither publishers nor subscriptions.
+    /// Inbound and outbound replication statistics, keyed by remote cluster. Replicators are not
+    /// listed as publishers or subscriptions.
     pub replicators: BTreeMap<String, ReplicatorStats>,
     /// The topic's epoch, if it ever had an exclusive producer.
     pub epoch: Option<u64>,
-    /// Only if the topic is compacted.
+    /// Compaction statistics; `None` unless the topic is compacted.
     pub compaction: Option<Box<CompactionStats>>,
-    /// The transactions that it takes part in.
+    /// Counts of the transactions that the topic takes part in.
     pub transactions: TransactionTally,
     /// Producers that wait for exclusive access.
     pub waiting_publishers: u64,
@@ -248,30 +255,33 @@ pub struct TopicStats {
     pub subscriptions: BTreeMap<String, SubscriptionStats>,
 }
 
-/// The traffic of another cluster's replicator since it connected, and that of the topic's own replicator to it.
+/// Replication statistics for one remote cluster: inbound traffic since the remote replicator
+/// connected, and outbound traffic.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicatorStats {
-    /// Messages per second.
+    /// Messages received per second from the remote cluster.
     pub rate_in: f64,
-    /// Bytes per second.
+    /// Bytes received per second from the remote cluster.
     pub throughput_in: f64,
-    /// Messages in all.
+    /// Total messages received from the remote cluster.
     pub messages_in: u64,
-    /// Bytes in all.
+    /// Total bytes received from the remote cluster.
     pub bytes_in: u64,
-    /// Its `host:port`, and the wall clock in milliseconds when it connected; `None` in a sum over partitions.
+    /// The inbound replicator's `host:port` and connection time (Unix milliseconds); `None` when
+    /// aggregated over partitions.
     pub connection: Option<(String, u64)>,
-    /// Set if the topic is replicated to that cluster.
+    /// Outbound statistics; `None` unless the topic is replicated to the remote cluster.
     pub outbound: Option<super::replication::OutboundStats>,
 }
 
-/// One producer.
+/// The statistics of one producer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ProducerStats {
     /// The producer's connection.
     pub session: SessionRef,
-    /// The peer of that connection, if it is to another broker, which has then looked it up.
+    /// The client's address and version. Filled in only by a remote broker that owns the
+    /// connection, when it returns the statistics.
     pub peer: Option<SessionInfo>,
     /// The producer id that the client chose.
     pub id: u64,
@@ -279,9 +289,9 @@ pub struct ProducerStats {
     pub name: String,
     /// The client chose the name, not the broker.
     pub user_named: bool,
-    /// The metadata of PRODUCER.
+    /// The metadata that the client sent in its PRODUCER command.
     pub metadata: Vec<(String, String)>,
-    /// As Pulsar names it.
+    /// The producer's access mode, under its Pulsar name.
     #[serde(deserialize_with = "wire::word")]
     pub access_mode: Word,
     /// Messages per second.
@@ -292,22 +302,23 @@ pub struct ProducerStats {
     pub drop_rate: f64,
     /// Chunks per second.
     pub chunk_rate: f64,
-    /// Wall clock when it was opened, milliseconds.
+    /// Time when the producer was created, in milliseconds since the Unix epoch.
     pub connected_ms: u64,
 }
 
-/// One subscription.
+/// The statistics of one subscription.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SubscriptionStats {
-    /// As Pulsar names it; `None` until a consumer was connected.
+    /// The subscription type, under its Pulsar name; `"None"` until a consumer has connected.
     #[serde(deserialize_with = "wire::word")]
     pub kind: Word,
     /// The subscription's cursor outlives consumers.
     pub durable: bool,
-    /// Its position is carried over to other clusters.
+    /// Whether this is a replicated subscription, whose position is synchronized to other clusters.
     pub replicated: bool,
-    /// Messages per second that none of its consumers could take, on a non-persistent topic.
+    /// Messages dropped per second because no consumer could receive them, on a non-persistent
+    /// topic.
     pub drop_rate: f64,
     /// Messages delivered per second.
     pub rate_out: f64,
@@ -329,19 +340,19 @@ pub struct SubscriptionStats {
     pub backlog_size: u64,
     /// Publish time of the oldest entry of the backlog, milliseconds; -1: there is none, 0: not requested.
     pub oldest_ms: i64,
-    /// Entries per second that were acknowledged because of their age.
+    /// Entries expired per second.
     pub expire_rate: f64,
-    /// Entries acknowledged because of their age in the last whole minute.
+    /// Number of entries expired in the last full minute.
     pub expired_lately: u64,
-    /// Entries acknowledged because of their age.
+    /// Total number of expired entries.
     pub expired: u64,
-    /// Wall clock when that last happened, milliseconds; 0: never.
+    /// Time of the last expiry, in milliseconds since the Unix epoch; 0 if never.
     pub last_expired_ms: u64,
     /// Delayed messages that are not due yet.
     pub delayed: u64,
-    /// Memory for tracking them, bytes.
+    /// Memory used to track delayed messages, in bytes.
     pub delayed_memory: u64,
-    /// Messages that selectors have judged.
+    /// Message counts by the result of selector filtering.
     pub filtered: FilterCounts,
     /// Entries that wait to be delivered again.
     pub in_replay: u64,
@@ -349,11 +360,11 @@ pub struct SubscriptionStats {
     pub unacked: u64,
     /// Dispatch is blocked by too many unacknowledged messages.
     pub blocked: bool,
-    /// The subscription's dispatch rates.
+    /// Statistics of dispatch rate throttling.
     pub throttle: ThrottleStats,
     /// Ranges of acknowledged entries after the mark-delete position.
     pub ack_ranges: u64,
-    /// The consumer that gets the messages, where only one does.
+    /// The name of the active consumer, for subscription types that deliver to a single consumer.
     pub active_consumer: Option<String>,
     /// Wall clock of the last delivery, milliseconds; 0: none.
     pub last_consumed_ms: u64,
@@ -361,7 +372,8 @@ pub struct SubscriptionStats {
     pub last_acked_ms: u64,
     /// Wall clock of the last FLOW, milliseconds; 0: none.
     pub last_flow_ms: u64,
-    /// Wall clock when the mark-delete position last went forward, milliseconds; 0: never.
+    /// Time when the mark-delete position last advanced, in milliseconds since the Unix epoch; 0 if
+    /// never.
     pub last_advanced_ms: u64,
     /// Keys may be delivered out of order.
     pub allow_out_of_order: bool,
@@ -374,16 +386,17 @@ pub struct SubscriptionStats {
     pub consumers: Vec<ConsumerStats>,
 }
 
-/// One consumer.
+/// The statistics of one consumer.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConsumerStats {
     /// The consumer's connection.
     pub session: SessionRef,
-    /// The peer of that connection, if it is to another broker, which has then looked it up.
+    /// The client's address and version. Filled in only by a remote broker that owns the
+    /// connection, when it returns the statistics.
     pub peer: Option<SessionInfo>,
     /// The consumer's name.
     pub name: String,
-    /// The metadata of SUBSCRIBE.
+    /// The metadata that the client sent in its SUBSCRIBE command.
     pub metadata: Vec<(String, String)>,
     /// Messages delivered per second.
     pub rate_out: f64,
@@ -407,7 +420,7 @@ pub struct ConsumerStats {
     pub messages_per_entry: u64,
     /// The consumer is blocked by too many unacknowledged messages.
     pub blocked: bool,
-    /// Wall clock when it was opened, milliseconds.
+    /// Time when the consumer connected, in milliseconds since the Unix epoch.
     pub connected_ms: u64,
     /// Wall clock of the first delivery, milliseconds; 0: none.
     pub first_sent_ms: u64,
@@ -423,7 +436,8 @@ pub struct ConsumerStats {
     pub key_ranges: Option<Vec<(u32, u32)>>,
     /// Draining hashes, which have moved to another consumer: hash, unacknowledged messages, blocked attempts.
     pub draining: Vec<(u32, u32, u32)>,
-    /// Hashes that move away from this consumer have to drain.
+    /// Whether hashes that move away from this consumer must drain before their new consumer
+    /// receives messages.
     pub drains: bool,
     /// Hashes that have finished draining.
     pub drained: u64,
@@ -445,7 +459,7 @@ pub struct InternalStats {
     pub last_confirmed: Option<Position>,
     /// The topic takes no more entries.
     pub terminated: bool,
-    /// Oldest first; the last one is open.
+    /// The topic's ledgers, oldest first. The last ledger is open.
     pub ledgers: Vec<LedgerStats>,
     /// The ledger of the compacted view.
     pub compacted: Option<LedgerStats>,
@@ -455,36 +469,36 @@ pub struct InternalStats {
     pub properties: BTreeMap<String, String>,
 }
 
-/// What has become of a request to offload, in the order from there to success.
+/// The status of an offload request. The variants are ordered from least to most complete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum OffloadStatus {
-    /// Some of its ledgers are still on the disk.
+    /// Some of the ledgers to offload are still on the local disk.
     Running,
-    /// There was none since the topic was loaded.
+    /// No offload was requested since the topic was loaded.
     NotRun,
-    /// The ledgers before this position have left the disk.
+    /// The ledgers before this position have been offloaded and removed from the local disk.
     Succeeded(Position),
 }
 
-/// One ledger.
+/// The statistics of one ledger.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LedgerStats {
     /// The ledger's id.
     pub id: i64,
-    /// The number of its first entry that is not trimmed.
+    /// The id of the ledger's first entry that is not trimmed.
     pub first: i64,
-    /// Entries in it, trimmed ones included.
+    /// Number of entries in the ledger, including trimmed entries.
     pub entries: i64,
     /// The bytes of the ledger's entries.
     pub bytes: u64,
-    /// Wall clock when it was opened, milliseconds.
+    /// Time when the ledger was opened, in milliseconds since the Unix epoch.
     pub opened_ms: u64,
-    /// Whether it is read from the bucket.
+    /// Whether the ledger is read from object storage.
     pub offloaded: bool,
 }
 
-/// One cursor.
+/// The statistics of one cursor.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CursorStats {
     /// Everything up to here is acknowledged.
@@ -493,21 +507,21 @@ pub struct CursorStats {
     pub read: Position,
     /// Consumers are connected.
     pub active: bool,
-    /// Everything was read, and a consumer could receive the next entry.
+    /// Whether the cursor has read all entries, and a consumer is ready to receive the next entry.
     pub waiting: bool,
     /// Entries wait to be delivered again.
     pub replay: bool,
-    /// Entries acknowledged, since the first one there is.
+    /// Number of acknowledged entries among the entries that the topic still stores.
     pub consumed: u64,
     /// Entries between the mark-delete and the read position.
     pub since_first_unacked: u64,
     /// Ranges of acknowledged entries after the mark-delete position, at most [`CursorStats::RANGES_MAX`].
     pub ranges: Vec<(Position, Position)>,
-    /// The number of all such ranges.
+    /// Total number of individually acknowledged ranges, including those not listed in `ranges`.
     pub ranges_total: u64,
 }
 
 impl CursorStats {
-    /// Ranges that are listed; a cursor may have millions.
+    /// Maximum number of acknowledged ranges listed in the statistics. A cursor may have millions.
     pub const RANGES_MAX: usize = 1000;
 }

@@ -1,4 +1,5 @@
-//! What a core of a cluster asks of other brokers. The HTTP thread fetches the calls, and makes them.
+//! Queries from a core to other brokers of the cluster. The HTTP thread fetches these calls from
+//! the core and executes them.
 
 use crate::name::TopicName;
 use crate::watch::Tally;
@@ -7,41 +8,43 @@ use crate::watch::Tally;
 /// 30 s.
 pub const WAIT_MS: u64 = 20_000;
 
-/// A question, and the number that its outcome must carry.
+/// A query to other brokers, with an id that correlates the result.
 #[derive(Debug)]
 pub struct Call {
-    /// Comes back in [`Request::CallDone`](super::Request::CallDone).
+    /// The correlation id, which is returned in [`Request::CallDone`](super::Request::CallDone).
     pub id: u64,
-    /// The question.
+    /// The query to send to the other brokers.
     pub question: Question,
 }
 
-/// What only other brokers can tell.
+/// A query that only other brokers can answer.
 #[derive(Debug)]
 pub enum Question {
-    /// Whether the owner of a topic's shard has the topic: [`Outcome::Exists`].
+    /// Asks the owner of the topic's shard whether the topic exists. The result is
+    /// [`Outcome::Exists`].
     Exists(TopicName),
-    /// The topics of a namespace in every shard of the cluster: [`Outcome::Topics`].
+    /// Lists the topics of a namespace across all shards of the cluster. The result is
+    /// [`Outcome::Topics`].
     Topics(String),
-    /// What all other brokers answer to [`Request::Tallies`](super::Request::Tallies), added up:
-    /// [`Outcome::Tallies`].
+    /// Sends [`Request::Tallies`](super::Request::Tallies) to all other brokers and sums their
+    /// topic counts. The result is [`Outcome::Tallies`].
     Tallies(Vec<String>),
-    /// What a topic answers to a request that may be repeated: [`Outcome::Answer`].
+    /// Sends an idempotent request to a topic on another broker. The result is [`Outcome::Answer`].
     Topic(TopicName, super::TopicRequest),
 }
 
-/// The answer to a [`Question`].
+/// The result of a query to other brokers ([`Question`]).
 #[derive(Debug)]
 pub enum Outcome {
     /// Whether the topic exists.
     Exists(bool),
-    /// Full names, sorted, each once.
+    /// Full topic names, sorted and without duplicates.
     Topics(Vec<String>),
-    /// One for each namespace, in the order of the question.
+    /// The topic count of each namespace, in query order.
     Tallies(Vec<Tally>),
-    /// A topic's answer.
+    /// The topic's response to the forwarded request.
     Answer(Box<super::Answer>),
-    /// There is no whole answer, and why.
+    /// The query failed or its result is incomplete. Holds the error message.
     Failed(String),
 }
 
@@ -67,7 +70,7 @@ impl Outcome {
         }
     }
 
-    /// A request without an answer may be made again.
+    /// Converts the result into an admin response. A failed call becomes a retryable error.
     pub(crate) fn answer(self) -> super::Answer {
         match self {
             Outcome::Answer(answer) => *answer,

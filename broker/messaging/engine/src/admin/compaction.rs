@@ -7,14 +7,14 @@ use crate::meter::Writes;
 /// The status of the last compaction since the start of the broker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CompactionStatus {
-    /// There was none.
+    /// No compaction has run since the broker started.
     #[default]
     NotRun,
-    /// The compaction runs, or waits for those of other topics.
+    /// The compaction is running, or is queued behind compactions of other topics.
     Running,
-    /// The new view is committed.
+    /// The new compacted view is committed.
     Succeeded,
-    /// The compaction failed, and why.
+    /// The compaction failed. Holds the error message.
     Failed(String),
 }
 
@@ -22,7 +22,7 @@ pub enum CompactionStatus {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CompactionStats {
-    /// Entries of the view.
+    /// Number of entries in the compacted view.
     pub entries: u64,
     /// The bytes of the view's entries.
     pub bytes: u64,
@@ -30,13 +30,13 @@ pub struct CompactionStats {
     pub succeeded: u64,
     /// Compactions that failed.
     pub failed: u64,
-    /// Messages that all of them removed.
+    /// Total number of messages removed by all compactions.
     pub removed: u64,
-    /// Milliseconds that all of them took.
+    /// Total duration of all compactions, in milliseconds.
     pub duration_ms: u64,
-    /// Messages that the last one removed.
+    /// Number of messages removed by the last compaction.
     pub last_removed: u64,
-    /// Milliseconds that the last one took.
+    /// Duration of the last compaction, in milliseconds.
     pub last_duration_ms: u64,
     /// Wall clock of the last success, milliseconds; 0: never.
     pub last_succeeded_ms: u64,
@@ -46,6 +46,6 @@ pub struct CompactionStats {
     pub read_throughput: f64,
     /// Bytes written per second, over the last whole window.
     pub write_throughput: f64,
-    /// How long the entries written in the last whole window waited for the log.
+    /// Write latencies of the compacted entries written in the last complete statistics window.
     pub writes: Writes,
 }

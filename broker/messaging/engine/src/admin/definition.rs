@@ -1,4 +1,4 @@
-//! What makes a name that of a partitioned or of a scalable topic.
+//! The metadata that defines a topic name as a partitioned topic or a scalable topic.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -7,7 +7,7 @@ use vela_metadata::Table;
 use crate::client::{Lookup, SessionRef};
 use crate::name::TopicName;
 
-/// The kind that a free name is to get, with the value to store.
+/// The kind of topic to create under an unused name, with the metadata value to store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Definition {
     /// A value of [`Table::Partitioned`].
@@ -17,7 +17,7 @@ pub enum Definition {
 }
 
 impl Definition {
-    /// The key and the value that give `name` this kind.
+    /// Returns the metadata key and value that define `name` as this kind of topic.
     pub fn entry(&self, name: &TopicName) -> (String, Bytes) {
         let (key, value) = match self {
             Self::Partitioned(value) => (Table::Partitioned.topic_key(name.base()), value),
@@ -27,12 +27,12 @@ impl Definition {
     }
 }
 
-/// A lookup that has sent a [`Definition`] for its missing topic.
+/// A pending client lookup that is auto-creating its missing topic by sending a [`Definition`].
 #[derive(Debug)]
 pub struct DefiningLookup {
     pub(crate) session: SessionRef,
     pub(crate) lookup: Lookup,
     pub(crate) topic: TopicName,
-    /// `None` for a scalable topic.
+    /// The number of partitions; `None` for a scalable topic.
     pub(crate) partitions: Option<u32>,
 }

@@ -1,7 +1,7 @@
-//! Why a producer, a consumer, a subscription or a replicator waits.
+//! Diagnosis of why a producer, consumer, subscription or replicator is blocked or slowed.
 //!
-//! A connection and the topics that it uses may live on different cores. So every core first reports its held
-//! connections, and then diagnoses its topics with the combined list.
+//! A connection and the topics that it uses may be on different cores. So every core first reports
+//! its throttled connections, and then diagnoses its topics using the combined list.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,11 +19,11 @@ use vela_log::transactions::TxnId;
 /// Time without progress after which something counts as stopped rather than slow, milliseconds.
 pub(crate) const STOPPED_MS: u64 = 5000;
 
-/// What a diagnosis is about. Without any name: everything that waits.
+/// Selects the clients and topics to diagnose. An empty filter selects everything that is waiting.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Filter {
-    /// This topic, or its partitions or segments.
+    /// Selects this topic, including its partitions or segments.
     pub topic: Option<TopicName>,
     /// Subscriptions of this name, and their consumers.
     pub subscription: Option<String>,
@@ -31,71 +31,73 @@ pub struct Filter {
     pub producer: Option<String>,
     /// Consumers of this name.
     pub consumer: Option<String>,
-    /// In the place of waits, a [`Cause::Kept`] for each large topic.
+    /// Reports why each large topic retains its data ([`Cause::Kept`]), instead of reporting waits.
     #[serde(skip)]
     pub keepers: bool,
 }
 
 impl Filter {
-    /// Whether it names a producer, a consumer or a subscription.
+    /// Returns whether the filter names a producer, a consumer or a subscription.
     pub fn is_below_topic(&self) -> bool {
         self.subscription.is_some() || self.producer.is_some() || self.consumer.is_some()
     }
 
-    /// Whether it names nothing.
+    /// Returns whether the filter has no criteria.
     pub fn is_empty(&self) -> bool {
         self.topic.is_none() && !self.is_below_topic()
     }
 }
 
-/// What a core needs in order to diagnose its topics.
+/// The input that a core needs to diagnose its topics.
 #[derive(Debug, Clone, Default)]
 pub struct Query {
     /// The subjects to diagnose.
     pub filter: Filter,
-    /// The held connections of all cores.
+    /// The throttled connections of all cores.
     pub held: BTreeMap<SessionRef, HeldConnection>,
 }
 
-/// A connection that is held, or was a moment ago.
+/// A connection that is throttled, or was throttled a moment ago.
 #[derive(Debug, Clone)]
 pub struct HeldConnection {
     /// The client's address.
     pub peer: SocketAddr,
     /// The client's version string.
     pub client_version: String,
-    /// The holds; never empty.
+    /// The reasons why the connection is throttled; never empty.
     pub waits: Vec<Wait>,
 }
 
-/// The held connections among a part of a core's connections.
+/// One page of a core's throttled connections.
 #[derive(Debug, Default)]
 pub struct HeldPage {
-    /// The connections that are held.
+    /// The throttled connections on this page.
     pub held: Vec<(SessionRef, HeldConnection)>,
-    /// The slot at which the next page begins; `None`: this was the last one.
+    /// The session slot at which the next page begins; `None` on the last page.
     pub next: Option<usize>,
 }
 
-/// The findings about a part of a core's topics.
+/// One page of diagnosis results for a core's topics.
 #[derive(Debug, Default)]
 pub struct FindingsPage {
-    /// In the order of the topics' names.
+    /// The findings, sorted by topic name.
     pub findings: Vec<Finding>,
-    /// Where the next page begins; `None`: this was the last one.
+    /// The start of the next page; `None` on the last page.
     pub next: Option<PageStart>,
 }
 
-/// A subject and a reason for which it waits. A subject with several causes has a finding for each.
+/// One diagnosis result: a client, subscription or topic, and a reason why it waits. Each cause
+/// gets its own finding.
 #[derive(Debug, Clone)]
 pub struct Finding {
-    /// The subject that waits.
+    /// The client, subscription or topic that is waiting.
     pub subject: Subject,
-    /// The reason.
+    /// The reason for the wait.
     pub wait: Wait,
 }
 
-/// A producer, a consumer, a replicator, a subscription, a topic or a connection: the first that has a value.
+/// The entity that a finding is about. The first field that is set decides whether that is a
+/// producer, consumer, replicator, subscription, topic or connection.
 #[derive(Debug, Clone, Default)]
 pub struct Subject {
     /// Name of the producer.
@@ -106,17 +108,19 @@ pub struct Subject {
     pub replicator: Option<String>,
     /// Name of the subscription, or of the replicator's cursor.
     pub subscription: Option<String>,
-    /// The topic.
+    /// The topic that the finding concerns.
     pub topic: Option<TopicName>,
-    /// The topic has the base name of a scalable topic, and is shown as that.
+    /// Whether the topic has the base name of a scalable topic, and is displayed as that scalable
+    /// topic.
     pub is_scalable: bool,
-    /// The id of the segment that the topic is.
+    /// The segment id, if the topic is a segment of a scalable topic.
     pub segment: Option<u64>,
     /// The session, and the client's address.
     pub connection: Option<(SessionRef, String)>,
 }
 
-/// The name of a V5 client without the `-seg-ID` that it adds on each segment.
+/// Returns the name of a V5 API client without the `-seg-ID` suffix that the client appends for
+/// each segment.
 pub fn without_segment(name: &str, id: u64) -> &str {
     match name.rsplit_once("-seg-") {
         Some((own, rest)) if !own.is_empty() && rest.parse() == Ok(id) => own,
@@ -124,34 +128,34 @@ pub fn without_segment(name: &str, id: u64) -> &str {
     }
 }
 
-/// How serious a wait is, the worst first.
+/// The severity of a wait, ordered from most to least severe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Severity {
-    /// Nothing moves.
+    /// Traffic has stopped completely.
     Stopped,
     /// Traffic moves, but slower than it could.
     Slowed,
     /// Traffic waits for something that is part of normal operation.
     Waiting,
-    /// Nothing holds it.
+    /// Traffic is not blocked.
     Ok,
 }
 
-/// One reason to wait.
+/// A reason why a client, subscription or topic is waiting, with its severity and start time.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Wait {
-    /// The reason.
+    /// The cause of the wait.
     pub cause: Cause,
-    /// How serious it is.
+    /// The severity of the wait.
     pub severity: Severity,
-    /// Since when, milliseconds since the Unix epoch; 0: not known.
+    /// The start of the wait, in milliseconds since the Unix epoch; 0 if unknown.
     pub since_ms: u64,
-    /// The limit, if there is one and it is known.
+    /// The limit that causes the wait and its current usage, if known.
     pub usage: Option<Usage>,
 }
 
 impl Wait {
-    /// A wait without a limit.
+    /// Creates a wait that has no associated limit.
     pub fn new(cause: Cause, severity: Severity, since_ms: u64) -> Self {
         Wait {
             cause,
@@ -165,7 +169,8 @@ impl Wait {
         Wait::new(Cause::None, Severity::Ok, 0)
     }
 
-    /// A wait whose severity depends on the age of the last progress, at `since_ms`.
+    /// Creates a wait whose severity depends on the time elapsed since the last progress at
+    /// `since_ms`.
     pub(crate) fn since(cause: Cause, since_ms: u64, now: Now) -> Self {
         let severity = match now.wall_ms.saturating_sub(since_ms) {
             ..STOPPED_MS => Severity::Slowed,
@@ -183,11 +188,12 @@ impl Wait {
 /// A limit, and how much of it is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// What is in use. For a publish rate: the debt of its token bucket; for a dispatch rate: 0.
+    /// The amount in use. For a publish rate this is the token bucket's deficit; for a dispatch
+    /// rate it is 0.
     pub value: u64,
-    /// What is allowed. For a rate: in each period.
+    /// The amount allowed. For a rate limit this is the amount per period.
     pub limit: u64,
-    /// What both count.
+    /// The unit of `value` and `limit`.
     pub unit: Unit,
 }
 
@@ -203,9 +209,11 @@ impl Usage {
         Usage { value, limit, unit }
     }
 
-    /// The exhausted dimension of a rate limiter, given rate and balance of those that are limited.
+    /// Returns the usage of a rate limiter's exhausted token bucket, if any. Each argument is the
+    /// rate and balance of a configured bucket.
     ///
-    /// A busy limiter admits a little whenever tokens appear, so a bucket counts as exhausted until it is half full.
+    /// A busy limiter admits a little traffic whenever tokens are added, so a bucket counts as
+    /// exhausted until it is half full.
     pub(crate) fn of_rate(messages: Option<(u64, i64)>, bytes: Option<(u64, i64)>) -> Option<Self> {
         let dimensions = [(messages, Unit::Messages), (bytes, Unit::Bytes)];
         let levels = dimensions.into_iter().filter_map(|(bucket, unit)| {
@@ -218,32 +226,32 @@ impl Usage {
     }
 }
 
-/// What a limit counts.
+/// The unit of a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
-    /// Messages.
+    /// The limit counts messages.
     Messages,
-    /// Bytes.
+    /// The limit counts bytes.
     Bytes,
-    /// Seconds.
+    /// The limit counts seconds.
     Seconds,
 }
 
-/// Where a limit of a topic is set.
+/// The configuration level at which a topic's limit is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// In the topic's policies.
+    /// The limit is set in the topic's policies.
     Topic,
-    /// In those of its namespace.
+    /// The limit is set in the policies of the topic's namespace.
     Namespace,
-    /// In the broker's settings.
+    /// The limit is set in the broker's settings.
     Setting,
 }
 
-/// A reason to wait.
+/// The reason why a client, subscription or topic is waiting.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Cause {
-    /// There is none.
+    /// Nothing is waiting.
     None,
     /// Inbound frames retain too much memory.
     Memory,
@@ -257,39 +265,42 @@ pub enum Cause {
     LogBuffer,
     /// A publish has waited long for the log.
     SlowDisk,
-    /// The log cannot be written; the text says why.
+    /// The log cannot be written. Holds the error message.
     LogFailed(&'static str),
-    /// The publish rate of a topic, and where it is set, if the topic is known.
+    /// The topic's publish rate limit is reached. Holds the level at which the limit is set, if the
+    /// topic is known.
     TopicRate(Option<Origin>),
-    /// The publish rate of a resource group, and its name, if it is known.
+    /// A resource group's publish rate limit is reached. Holds the group's name, if known.
     GroupRate(Option<String>),
     /// The publish rate of the broker.
     BrokerRate,
-    /// A limit of another topic holds the connection; that topic, if it is known.
+    /// The connection is throttled by the limit of another topic that shares it. Holds that topic,
+    /// if known.
     SharedConnection(Option<TopicName>),
     /// The client does not read its connection.
     OutboundFull,
     /// The client did not read its connection until a moment ago (PIP-434).
     OutboundCooldown,
-    /// The producer waits for exclusive access; the name of a connected producer.
+    /// The producer is waiting for exclusive access. Holds the name of a connected producer.
     ExclusiveAccess(Option<String>),
     /// The backlog of this subscription has reached a quota that refuses producers.
     BacklogQuota(String),
     /// The topic is terminated.
     Terminated,
-    /// Jobs are lost, are stuck, or reach the wrong consumer.
+    /// A work queue problem: messages are lost, are stuck, or reach the wrong consumer.
     Job(JobCause),
-    /// The topic takes no more messages, and sends its producers to another cluster when its replicators have caught up.
+    /// The topic is migrating: it rejects messages, and redirects its producers to another cluster
+    /// once its replicators have caught up.
     Migrating,
-    /// The subscription has no consumer for so many entries.
+    /// The subscription has no consumer. Holds the number of backlog entries.
     NoConsumer(u64),
-    /// A dispatch rate, and its period in seconds.
+    /// A dispatch rate limit is reached. Holds the limit's level and its period in seconds.
     DispatchRate(RateLevel, u32),
-    /// The consumer has no permits; its balance.
+    /// The consumer has no permits. Holds its permit balance.
     NoPermits(i64),
-    /// The consumer has not read what was sent to it.
+    /// The consumer has not yet read the messages that were already sent to it.
     DeliveryWindow,
-    /// Other connections hold the memory for deliveries of its size.
+    /// Other connections are using all the output memory available for deliveries of this size.
     OutputPool,
     /// The consumer holds too many unacknowledged messages.
     ConsumerUnacked,
@@ -297,75 +308,82 @@ pub enum Cause {
     SubscriptionUnacked,
     /// All subscriptions of the core together have too many unacknowledged messages.
     BrokerUnacked,
-    /// Memory is full, and the subscription holds so many bytes for its unacknowledged messages.
+    /// Memory is full. Holds the bytes that the subscription uses to track its unacknowledged
+    /// messages.
     SubscriptionMemory(u64),
-    /// So many entries were delivered and are not acknowledged; there is nothing else to deliver.
+    /// There is nothing left to deliver. Holds the number of entries that were delivered but not
+    /// acknowledged.
     AwaitingAcks(u64),
-    /// Keys have a new owner, and this consumer still holds messages with them (PIP-379).
+    /// Key hashes have moved to a new consumer, but the named consumer still has unacknowledged
+    /// messages for them (PIP-379).
     KeysDraining(String),
     /// Keys fall into hash ranges that no consumer has.
     KeysUnassigned,
-    /// Entries wait for their delivery time.
+    /// Delayed entries are waiting for their delivery time.
     Delayed {
         /// The number of entries.
         entries: u64,
-        /// When the first is due, milliseconds since the Unix epoch.
+        /// Delivery time of the earliest delayed entry, in milliseconds since the Unix epoch.
         until_ms: u64,
     },
     /// Another consumer of the Failover subscription is the active one.
     Standby,
-    /// The consumer has just become the active one.
+    /// The consumer has just become the active consumer, and the failover delay has not elapsed.
     FailoverDelay,
     /// The cursor is being moved.
     Seeking,
     /// The next entry is being read from the disk or the bucket.
     Reading,
-    /// An entry is delivered again and again.
+    /// An entry is being redelivered repeatedly.
     Redelivered {
-        /// The entry.
+        /// The position of the redelivered entry.
         position: Position,
-        /// Its redelivery count.
+        /// The entry's redelivery count.
         times: u32,
-        /// When it was published, milliseconds since the Unix epoch; 0: not known.
+        /// The entry's publish time, in milliseconds since the Unix epoch; 0 if unknown.
         published_ms: u64,
     },
     /// A client was refused or closed a short while ago, and its role still lacks the permission.
     Unauthorized {
-        /// The client that was refused last.
+        /// The address of the most recently refused client.
         peer: SocketAddr,
-        /// How often the role was refused this.
+        /// Number of times the role was refused this operation.
         times: u64,
         /// The error text that the client received.
         reason: String,
     },
-    /// Consumers get nothing from the first entry of an open transaction on.
+    /// An open transaction blocks delivery of all entries from the transaction's first entry
+    /// onward.
     OpenTransaction(Holder),
     /// An open transaction has acknowledged the first entry of the backlog.
     TransactionAcks(Holder),
     /// This entry is damaged.
     Unreadable(Position),
-    /// The start could not read the log of this shard.
+    /// The log of this shard could not be read at startup.
     DamagedShard(u32),
-    /// The bucket, of which only the HTTP server knows.
+    /// An object storage problem. Only the HTTP server detects these.
     Bucket(BucketCause),
-    /// What only a replicator waits for.
+    /// A cause that applies only to replicators.
     Replicator(ReplicatorCause),
-    /// What only a scalable topic waits for.
+    /// A cause that applies only to scalable topics.
     Scalable(ScalableCause),
-    /// The topic stores about so many bytes, and this keeps most of them.
+    /// Explains a topic's storage use: the main reason why entries are retained, and the
+    /// approximate stored bytes.
     Kept(Keeper, u64),
 }
 
-/// What keeps entries from being deleted.
+/// The reason why a topic's entries cannot be deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Keeper {
-    /// The backlog of a durable subscription. An idle topic does not know its name.
+    /// The backlog of a durable subscription. The subscription's name is unknown for an unloaded
+    /// (idle) topic.
     Subscription(Option<String>),
     /// The backlog of this subscription, which has delayed messages.
     Delayed(String),
-    /// The backlog for another cluster. An idle topic does not know its name.
+    /// The replication backlog for another cluster. The cluster's name is unknown for an unloaded
+    /// (idle) topic.
     Replicator(Option<String>),
-    /// The reader with this subscription.
+    /// A reader, identified by its subscription name, still needs the entries.
     Reader(String),
     /// An open transaction.
     Transaction(Holder),
@@ -377,36 +395,39 @@ pub enum Keeper {
     Retention,
     /// The grace period after an upgrade.
     Grace,
-    /// The wait of a topic without subscriptions for its first one.
+    /// The topic has no subscription yet, and retains its entries for the first subscriber.
     FirstSubscriber,
     /// The last ledger of a terminated topic or a sealed segment.
     Termination,
-    /// Nothing needs the entries, but their ledger is open or has others that are needed.
+    /// The entries are not needed, but their ledger is still open or contains other entries that
+    /// are needed.
     Ledger,
 }
 
 /// Why a scalable topic or one of its segments waits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScalableCause {
-    /// The stream consumers get this segment when they have drained an earlier one.
+    /// The stream consumers are assigned this segment only after they have drained an ancestor
+    /// segment.
     AwaitingParent {
         /// The id of the sealed segment that they read now.
         ancestor: u64,
-        /// The entries that wait here.
+        /// Number of entries waiting in this segment.
         backlog: u64,
     },
-    /// The segment is terminated, and the layout still calls it active.
+    /// The segment is terminated, but the layout still lists it as active.
     Sealing,
     /// The layout is at or near its limit of segments.
     Crowded {
-        /// How many it has.
+        /// Number of segments in the layout.
         segments: usize,
-        /// The id of the sealed segment that must go first.
+        /// The id of the sealed segment that must be deleted first.
         oldest: u64,
-        /// The subscription with the largest backlog there, and its entries.
+        /// The subscription with the largest backlog on the oldest segment, and that backlog in
+        /// entries.
         holder: Option<(String, u64)>,
     },
-    /// The last check of the controller has failed with this error.
+    /// The scaling controller's last check failed with this error.
     Unscaled(String),
 }
 
@@ -417,76 +438,85 @@ pub enum ReplicatorCause {
     Failed {
         /// The step that has failed.
         step: WaitCause,
-        /// The error, which may be in the target's words.
+        /// The error message, which may come from the target cluster.
         text: String,
-        /// The entry that does not pass, if the cause lies in one.
+        /// The entry that cannot be replicated, if a single entry causes the failure.
         entry: Option<Position>,
     },
-    /// It is at its dispatch rate, whose period has so many seconds.
+    /// The replicator has reached its dispatch rate limit. Holds the rate's period in seconds.
     Rate(u32),
-    /// Nothing has failed, but the first of so many unconfirmed entries is old.
+    /// Nothing has failed, but the oldest entry that the target has not confirmed is old. Holds the
+    /// number of unconfirmed entries.
     Behind(u64),
-    /// The target has lost entries that it had confirmed. The source has so many of them, from this one on.
+    /// The target cluster has lost entries that it had confirmed. Holds the first position and the
+    /// number of such entries that the source still has.
     Gap(Position, u64),
-    /// The target may have lost its own messages. A replicated subscription has so many entries from before that.
+    /// The target cluster may have lost messages that were published there. Holds the number of
+    /// backlog entries of a replicated subscription that predate the loss.
     Unreturned(u64),
-    /// It has a backlog, and its topic is idle.
+    /// The replicator has a backlog, but its topic is not loaded.
     Unloaded,
 }
 
-/// What happens to the jobs of a queue.
+/// A problem with the messages (jobs) of a topic that is used as a work queue.
 #[derive(Debug, Copy, Clone, PartialEq, Eq)]
 pub enum JobCause {
-    /// This entry was the oldest of so many consumers in a row whose connections were lost.
+    /// Several consumers in a row lost their connection while this was their oldest unacknowledged
+    /// entry. Holds the entry and the number of consumers.
     LostDeliveries(Position, u32),
-    /// Delayed messages were discarded for an age that they had reached by waiting.
+    /// Delayed messages expired because the time spent waiting for delivery counted toward their
+    /// TTL.
     ExpiredEarly,
     /// A subscription or a consumer has a selector without effect.
     SelectorIgnored,
-    /// So many entries were delivered because selectors could not be applied to them.
+    /// Number of entries delivered unfiltered because selectors could not be applied to them.
     Unfiltered(u64),
-    /// So many entries wait for a consumer that selects them.
+    /// Number of entries waiting for a consumer whose selector matches them.
     Unselected(u64),
-    /// A consumer gets nothing more while it holds a job of a lost one.
+    /// The consumer receives no more messages while it holds a suspect message, redelivered from a
+    /// consumer that lost its connection.
     Trial,
     /// This entry is larger than `maxMessageSize` is now.
     Oversized(Position),
-    /// The topic has discarded so many messages. Nothing waits for that.
+    /// The topic has discarded messages: the reason and the count. This is informational, and
+    /// blocks nothing.
     Discarded(crate::discards::Discard, u64),
-    /// Deduplication has dropped so many messages that their producer's client has not resent.
+    /// Number of messages dropped by deduplication although their producer had not reconnected, so
+    /// they were not resends.
     RepeatedIds(u64),
 }
 
-/// An open transaction that others wait for.
+/// An open transaction that blocks delivery or deletion of entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Holder {
-    /// Its id.
+    /// The transaction's id.
     pub txn: TxnId,
-    /// The role that has opened it; empty without authentication.
+    /// The role that opened the transaction; empty without authentication.
     pub role: String,
-    /// When it times out, milliseconds since the Unix epoch.
+    /// The transaction's timeout deadline, in milliseconds since the Unix epoch.
     pub deadline_ms: u64,
-    /// The first entry that it holds.
+    /// The first entry that the transaction blocks.
     pub position: Position,
 }
 
-/// What is wrong with the bucket.
+/// A problem with object storage (the bucket).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BucketCause {
-    /// The disk is nearly full, and files are leaving it.
+    /// The disk is nearly full, and files are being offloaded to object storage.
     Offloading,
-    /// In a cluster: the journal is written more slowly than messages come.
+    /// In a cluster: messages arrive faster than the broker's journal can be written.
     JournalBehind,
-    /// The last round of the backup has failed with this error.
+    /// The last backup upload failed with this error.
     BackupFails(String),
-    /// The backup is not tried again, for this reason.
+    /// The backup has stopped permanently, for this reason.
     BackupEnded(String),
-    /// A round takes long, and has so many bytes to upload.
+    /// A backup upload is taking long. Holds the number of bytes to upload.
     BackupBehind(u64),
     /// A read of an offloaded file has failed with this error.
     ReadFails(String),
     /// Deleting old backups has failed with this error.
     SweepFails(String),
-    /// Objects are lost, and there is no copy. The text names one, and the command that helps.
+    /// Objects are missing from the bucket, and there is no copy. The text names one of the objects
+    /// and the command for recovery.
     ObjectsLost(String),
 }

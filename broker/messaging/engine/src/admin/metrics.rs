@@ -8,38 +8,39 @@ use super::transactions::{CoordinatorMetrics, TransactionTally};
 use crate::meter::Writes;
 use crate::name::TopicName;
 
-/// Where a page begins.
+/// The position at which a page of metrics or findings begins.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageStart {
-    /// The topic, or the next one if it was deleted.
+    /// The page's first topic. If that topic was deleted, the page begins with the next topic.
     pub topic: String,
     /// The page's first subscription, if earlier ones were on the previous page.
     pub subscription: Option<String>,
 }
 
-/// A part of the topics of a core, in the order of their full names.
+/// One page of the metrics of a core's topics, sorted by full topic name.
 #[derive(Debug, Default)]
 pub struct Page {
-    /// The topics.
+    /// The metrics of the loaded topics on this page.
     pub topics: Vec<TopicMetrics>,
-    /// The sums of the idle topics that this page has passed, by `tenant/namespace`. Those are not among `topics`.
+    /// Aggregated metrics of the unloaded (idle) topics in this page's range, by
+    /// `tenant/namespace`. These topics are not listed in `topics`.
     pub idle: Vec<(String, MetricValues)>,
-    /// Where the next page begins; `None`: this was the last one.
+    /// The start of the next page; `None` on the last page.
     pub next: Option<PageStart>,
-    /// On the last page: the counters since the start.
+    /// The core's counters since the broker started. Set only on the last page.
     pub totals: Option<Box<CoreTotals>>,
 }
 
 /// The counters of a core since the start, including the traffic of deleted and unloaded topics.
 #[derive(Debug, Default)]
 pub struct CoreTotals {
-    /// Of all namespaces, including deleted ones.
+    /// Counters summed over all namespaces, including deleted namespaces.
     pub core: Totals,
-    /// By `tenant/namespace`. A namespace that has counted nothing is missing.
+    /// Counters by `tenant/namespace`. Namespaces whose counters are all zero are omitted.
     pub namespaces: BTreeMap<String, Totals>,
 }
 
-/// The counters that namespaces and the broker have.
+/// Cumulative traffic counters of a namespace or of the broker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Messages published.
@@ -50,7 +51,7 @@ pub struct Totals {
     pub messages_out: u64,
     /// Bytes delivered.
     pub bytes_out: u64,
-    /// Checks at which a backlog quota evicted entries: by size, by age.
+    /// Number of backlog quota checks that evicted entries, for the size quota and the age quota.
     pub evictions: [u64; 2],
 }
 
@@ -71,24 +72,25 @@ impl Totals {
         *self = self.combine(other, u64::saturating_add);
     }
 
-    /// The growth since an earlier reading.
+    /// Returns the increase of each counter since the `earlier` reading.
     pub(crate) fn since(self, earlier: Totals) -> Totals {
         self.combine(earlier, u64::saturating_sub)
     }
 }
 
-/// A topic, or a further part of its subscriptions.
+/// The metrics of one topic. A topic with many subscriptions may be split across several pages.
 #[derive(Debug)]
 pub struct TopicMetrics {
     /// The topic's name.
     pub name: TopicName,
-    /// Its id as a segment of a scalable topic. A migrated topic is one under its ordinary name.
+    /// The topic's segment id, if it is a segment of a scalable topic. An ordinary topic that was
+    /// migrated is a segment under its original name.
     pub segment: Option<u64>,
     /// The topic's metrics apart from subscriptions; `None` if the previous page had them.
     pub own: Option<MetricValues>,
     /// Entries published since the topic was loaded, as of this page.
     pub entries_in: u64,
-    /// The messages in those entries.
+    /// Messages published since the topic was loaded, as of this page.
     pub messages_in: u64,
     /// The topic's producers, if they were requested.
     pub producers: Vec<ClientMetrics>,
@@ -96,7 +98,7 @@ pub struct TopicMetrics {
     pub subscriptions: Vec<SubscriptionMetrics>,
 }
 
-/// One subscription.
+/// The metrics of one subscription.
 #[derive(Debug)]
 pub struct SubscriptionMetrics {
     /// The subscription's name.
@@ -109,7 +111,7 @@ pub struct SubscriptionMetrics {
     pub consumers: Vec<ClientMetrics>,
 }
 
-/// One producer or consumer.
+/// The metrics of one producer or consumer.
 #[derive(Debug)]
 pub struct ClientMetrics {
     /// The client's name.
@@ -124,9 +126,9 @@ pub struct ClientMetrics {
 /// over the last whole window.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct MetricValues {
-    /// Topics.
+    /// Number of topics.
     pub topics: u64,
-    /// Subscriptions.
+    /// Number of subscriptions.
     pub subscriptions: u64,
     /// Connected producers.
     pub producers: u64,
@@ -136,29 +138,30 @@ pub struct MetricValues {
     pub messages_in: u64,
     /// The published messages' bytes.
     pub bytes_in: u64,
-    /// Messages published.
+    /// Messages published per second.
     pub rate_in: f64,
-    /// Bytes published.
+    /// Bytes published per second.
     pub throughput_in: f64,
     /// Messages delivered since the topic was loaded.
     pub messages_out: u64,
     /// The delivered messages' bytes.
     pub bytes_out: u64,
-    /// Messages delivered.
+    /// Messages delivered per second.
     pub rate_out: f64,
-    /// Bytes delivered.
+    /// Bytes delivered per second.
     pub throughput_out: f64,
-    /// Stored entries delivered, from memory or from disk.
+    /// Stored entries delivered per second, from memory or from disk.
     pub read_rate: f64,
-    /// Messages delivered again.
+    /// Messages redelivered per second.
     pub redeliver_rate: f64,
-    /// Messages acknowledged.
+    /// Messages acknowledged per second.
     pub ack_rate: f64,
-    /// Entries acknowledged because of their age.
+    /// Entries expired per second.
     pub expire_rate: f64,
-    /// Messages that no consumer could take, on non-persistent topics.
+    /// Messages dropped per second because no consumer could receive them, on non-persistent
+    /// topics.
     pub drop_rate: f64,
-    /// Entries acknowledged because of their age, since the topic was loaded.
+    /// Number of entries expired since the topic was loaded.
     pub expired: u64,
     /// Bytes stored.
     pub storage_size: u64,
@@ -170,7 +173,7 @@ pub struct MetricValues {
     pub oldest_ms: u64,
     /// Delayed messages that are not due yet.
     pub delayed: u64,
-    /// Memory for tracking them, bytes.
+    /// Memory used to track delayed messages, in bytes.
     pub delayed_memory: u64,
     /// Entries that wait to be delivered again.
     pub in_replay: u64,
@@ -180,39 +183,45 @@ pub struct MetricValues {
     pub blocked: u64,
     /// Available permits of consumers.
     pub permits: i64,
-    /// Times the publish rate held a connection.
+    /// Number of times the publish rate limit throttled a connection.
     pub rate_limited: u64,
-    /// Of a topic that has or had a backlog quota. A sum has the evictions only.
+    /// Backlog quota statistics, if the topic has or had a quota. Aggregated metrics include only
+    /// the evictions.
     pub quota: Option<Box<QuotaStats>>,
-    /// Of a subscription that has or had a dispatch rate.
+    /// Throttling statistics, if the subscription has or had a dispatch rate limit.
     pub throttle: Option<Box<ThrottleStats>>,
-    /// When entries last expired. This and the next four are wall clock milliseconds; 0: never.
+    /// Time of the last expiry, in milliseconds since the Unix epoch; 0 if never.
     pub last_expired_ms: u64,
-    /// The last acknowledgment.
+    /// Time of the last acknowledgment, in milliseconds since the Unix epoch; 0 if never.
     pub last_acked_ms: u64,
-    /// The last FLOW.
+    /// Time of the last FLOW command, in milliseconds since the Unix epoch; 0 if never.
     pub last_flow_ms: u64,
-    /// The last delivery.
+    /// Time of the last delivery, in milliseconds since the Unix epoch; 0 if never.
     pub last_consumed_ms: u64,
-    /// When the mark-delete position last went forward.
+    /// Time when the mark-delete position last advanced, in milliseconds since the Unix epoch; 0 if
+    /// never.
     pub last_advanced_ms: u64,
-    /// Entries stored in the last whole window; `None`: none since the topic was loaded.
+    /// Write statistics of the last complete window; `None` if no entry was stored since the topic
+    /// was loaded.
     pub writes: Option<Box<Writes>>,
-    /// Of a topic that is compacted.
+    /// Compaction statistics, if the topic is compacted.
     pub compaction: Option<Box<CompactionStats>>,
-    /// Of a topic that was in a transaction.
+    /// Transaction counts, if the topic has taken part in a transaction.
     pub transactions: Option<Box<TransactionTally>>,
-    /// Of a subscription that was acknowledged in transactions. A sum has none.
+    /// Transaction counts, if the subscription has received transactional acknowledgments. Omitted
+    /// from aggregated metrics.
     pub transactional_acks: Option<Box<TransactionTally>>,
-    /// Of the topic of a coordinator. A sum has none.
+    /// Transaction coordinator metrics, if this is a coordinator's topic. Omitted from aggregated
+    /// metrics.
     pub coordinator: Option<Box<CoordinatorMetrics>>,
     /// Replicators to other clusters.
     pub replicators: u64,
-    /// Those of them that cannot send.
+    /// Number of replicators that cannot send to their target cluster.
     pub disconnected: u64,
-    /// Idle topics that have a backlog for another cluster. Their records do not say for which.
+    /// Number of unloaded (idle) topics with a replication backlog. An unloaded topic does not
+    /// record which cluster the backlog is for.
     pub idle_behind: u64,
-    /// What comes from and goes to each other cluster.
+    /// Inbound and outbound replication metrics, by remote cluster.
     pub replication: BTreeMap<String, MetricValues>,
 }
 
@@ -285,7 +294,8 @@ impl MetricValues {
         }
     }
 
-    /// Replaces the counters of a sum of topics, which lack the traffic of deleted and unloaded ones.
+    /// Overwrites the traffic counters with `totals`, because a sum over topics misses the traffic
+    /// of deleted and unloaded topics.
     pub fn set_totals(&mut self, totals: Totals) {
         (self.messages_in, self.bytes_in) = (totals.messages_in, totals.bytes_in);
         (self.messages_out, self.bytes_out) = (totals.messages_out, totals.bytes_out);

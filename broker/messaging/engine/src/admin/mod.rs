@@ -46,7 +46,8 @@ use super::client::SessionRef;
 use super::name::TopicName;
 use vela_log::Position;
 
-/// The requester that waits for a response. Dropping this without one signals that there will be none.
+/// The handle for responding to an admin request. Dropping the handle signals that no response will
+/// follow.
 pub struct Responder(pub(crate) Requester);
 
 pub(crate) enum Requester {
@@ -56,19 +57,22 @@ pub(crate) enum Requester {
 
 pub(crate) struct OutsideCaller {
     done: Box<dyn FnOnce(Answer) + Send>,
-    /// The key of [`Request::Fenced`]. It stays with the request wherever that waits.
+    /// The metadata key of the multi-step admin operation (intent) from [`Request::Fenced`]. The
+    /// key stays with the request while it is queued.
     intent: Option<String>,
 }
 
-/// A part of the engine that has sent a request to a topic. It gets the answer as a message.
+/// An internal sender of a request to a topic. The sender receives the response as an engine
+/// message.
 #[derive(Debug)]
 pub enum Caller {
-    /// A lookup that creates its topic.
+    /// A client lookup that auto-creates its topic.
     Lookup(DefiningLookup),
-    /// A session, and its number of the request about a transaction.
+    /// A session that sent a transaction request, with the session's id for that request.
     #[allow(missing_docs)]
     Session { session: SessionRef, call: u64 },
-    /// A coordinator that has told a `participant` the outcome, or else a topic that has asked for the outcome.
+    /// A transaction coordinator that sent the outcome to `participant`, or, if that is `None`, a
+    /// topic that queried the outcome.
     #[allow(missing_docs)]
     Topic {
         topic: TopicName,
@@ -78,13 +82,14 @@ pub enum Caller {
 }
 
 impl Responder {
-    /// `done` is called with the answer, on the core's thread, and must not block.
+    /// Creates a responder that calls `done` with the response. `done` runs on the core's thread
+    /// and must not block.
     pub fn new(done: impl FnOnce(Answer) + Send + 'static) -> Self {
         let (done, intent) = (Box::new(done), None);
         Self(Requester::Outside(Box::new(OutsideCaller { done, intent })))
     }
 
-    /// Gives the answer. Only for the runtime: the engine leaves answers as effects.
+    /// Delivers the response. Only the runtime calls this; the engine emits responses as effects.
     pub fn answer(self, answer: Answer) {
         match self.0 {
             Requester::Outside(caller) => (caller.done)(answer),
@@ -94,7 +99,8 @@ impl Responder {
         }
     }
 
-    /// Makes its request depend on the key of an intent.
+    /// Makes the request conditional on the existence of `intent`, the metadata key of a multi-step
+    /// admin operation.
     pub(crate) fn fenced(mut self, intent: String) -> Self {
         match &mut self.0 {
             Requester::Outside(caller) => caller.intent = Some(intent),
@@ -121,126 +127,142 @@ impl std::fmt::Debug for Responder {
     }
 }
 
-/// A request to one core.
+/// An admin request to one core.
 #[derive(Debug)]
 pub enum Request {
-    /// The topics of a namespace (`tenant/namespace`) that live here. Answered by [`Answer::Names`].
+    /// Lists this core's topics of a namespace (`tenant/namespace`). Answered by [`Answer::Names`].
     Topics {
-        /// The namespace.
+        /// The namespace whose topics are listed.
         namespace: String,
     },
-    /// Those of some shards that this core has now. Answered by [`Answer::Inventory`].
+    /// Lists the given shards that this core currently owns, with their topics. Answered by
+    /// [`Answer::Inventory`].
     Inventory {
-        /// The shards.
+        /// The numbers of the shards to list.
         shards: Vec<u32>,
         /// The namespace whose topics are listed, if any.
         namespace: Option<String>,
     },
-    /// The same with a bounded number of names.
+    /// Like `Inventory`, but returns a bounded number of topic names per shard.
     InventoryPage {
-        /// The shards.
+        /// The numbers of the shards to list.
         shards: Vec<u32>,
-        /// The names that each of them lists.
+        /// The range of topic names that each shard lists.
         range: NameRange,
     },
     /// One page of the metrics of this core's topics. Answered by [`Answer::Metrics`], which names the next page.
     Metrics {
-        /// Where to begin; `None`: with the first topic.
+        /// The start of the page; `None` begins with the first topic.
         from: Option<PageStart>,
-        /// Producers and consumers one by one, too.
+        /// Whether to include the metrics of individual producers and consumers.
         clients: bool,
-        /// About how many topics, subscriptions and clients to visit. The core has its own bound too.
+        /// Approximate number of topics, subscriptions and clients to visit. The core also applies
+        /// its own limit.
         things: usize,
     },
-    /// One page of this core's held connections. Answered by [`Answer::Held`], which names the next page.
+    /// Requests one page of this core's throttled connections. Answered by [`Answer::Held`], which
+    /// names the next page.
     Held {
-        /// The slot to begin with.
+        /// The session slot at which the page begins.
         from: usize,
     },
     /// One page of the diagnosis of this core's topics. Answered by [`Answer::Findings`], which names the next page.
     Diagnose {
         /// The subjects to diagnose.
         query: Arc<diagnosis::Query>,
-        /// Where to begin; `None`: with the first topic.
+        /// The start of the page; `None` begins with the first topic.
         from: Option<PageStart>,
     },
-    /// The peers of these sessions of this core. Answered by [`Answer::Sessions`], in order.
+    /// Requests the address and client version of these sessions. Answered by [`Answer::Sessions`],
+    /// in the same order.
     Sessions(Vec<SessionRef>),
-    /// The largest groups of a topic, of which this core is the coordinator. Answered by [`Answer::GroupSizes`].
+    /// Requests the sizes of the largest consumer groups of a scalable topic that this core
+    /// coordinates. Answered by [`Answer::GroupSizes`].
     GroupSizes(TopicName),
-    /// Whether all shards of this core know their topics. Answered by [`Answer::Done`], or by [`Answer::Failed`] if one
-    /// is damaged.
+    /// Checks that all shards of this core can list their topics. Answered by [`Answer::Done`], or
+    /// by [`Answer::Failed`] if a shard is damaged.
     CheckShards,
     /// Begins a check of backlog quotas now. Answered by [`Answer::Done`], at once.
     CheckQuotas,
-    /// What this core has used of the rates of resource groups. Answered by [`Answer::GroupUsage`].
+    /// Requests this core's usage of the resource group rate limits. Answered by
+    /// [`Answer::GroupUsage`].
     GroupUsage,
-    /// Charges this broker with what other brokers have used of them. Answered by [`Answer::Done`].
+    /// Charges the usage of other brokers to this broker's resource group rate limiters. Answered
+    /// by [`Answer::Done`].
     ChargeGroups(Vec<GroupCharge>),
-    /// Moves a shard to another core. Answered by [`Answer::Done`] when it has begun to drain, or by [`Answer::Conflict`].
+    /// Moves a shard to another core. Answered by [`Answer::Done`] once the shard has begun to
+    /// drain, or by [`Answer::Conflict`].
     MoveShard {
-        /// The shard.
+        /// The number of the shard to move.
         shard: u32,
-        /// Its next owner.
+        /// The destination core.
         to: super::client::CoreId,
     },
-    /// The core's next calls to other brokers. Answered by [`Answer::Calls`] when there are any.
+    /// Long-polls for the core's pending calls to other brokers. Answered by [`Answer::Calls`] when
+    /// there are any.
     NextCalls,
-    /// The outcome of such a call. Answered by [`Answer::Done`].
+    /// Reports the result of a call to other brokers. Answered by [`Answer::Done`].
     CallDone {
-        /// The call's number.
+        /// The call's correlation id.
         id: u64,
-        /// Its outcome.
+        /// The call's result.
         outcome: calls::Outcome,
     },
-    /// The persistent topics that all cores of this broker have of some namespaces. Answered by [`Answer::Tallies`].
+    /// Counts the persistent topics of the given namespaces across all cores of this broker.
+    /// Answered by [`Answer::Tallies`].
     Tallies {
-        /// The namespaces.
+        /// The namespaces whose topics are counted.
         namespaces: Vec<String>,
     },
-    /// The replicators of this core that have work and no reader. Answered by [`Answer::Wanted`] when there are any, or
-    /// when the next such request comes.
+    /// Long-polls for this core's replicators that have entries to send but are not being read.
+    /// Answered by [`Answer::Wanted`] when there are any, or when the next such request arrives.
     NextWanted,
-    /// The pump's report on a replicator. Answered by [`Answer::Done`], also if the topic is idle or missing.
+    /// Reports a replicator's state from the replication sender (pump). Answered by
+    /// [`Answer::Done`], even if the topic is unloaded or missing.
     ReplicatorState(replication::Report),
-    /// Creates topics. Answered by [`Answer::Created`]. A name of another kind counts as existing.
-    /// If the metadata has no place for one, none is created: [`Answer::Crowded`].
+    /// Creates topics. Answered by [`Answer::Created`]. A name that is taken by another kind of
+    /// topic counts as existing. If the metadata has no capacity for one of the topics, none is
+    /// created and the response is [`Answer::Crowded`].
     Create {
         /// The topics' names. All belong to the same shard of this core.
         names: Vec<TopicName>,
-        /// Properties of each.
+        /// The properties to set on each topic.
         properties: Vec<(String, String)>,
     },
-    /// About one topic that lives here.
+    /// A request for one topic that this core owns.
     Topic {
-        /// The topic.
+        /// The name of the target topic.
         name: TopicName,
-        /// The request.
+        /// The operation to perform on the topic.
         request: TopicRequest,
     },
-    /// A step of an admin call. Its shard carries it out only while the metadata of its core has
-    /// the call's intent, and answers [`Answer::NotOwner`] otherwise.
+    /// One step of a multi-step admin operation. The shard executes the step only while the
+    /// operation's record (intent) is in the core's metadata, and answers [`Answer::NotOwner`]
+    /// otherwise.
     Fenced {
-        /// See [`intent_id`](crate::metadata::intent_id).
+        /// The metadata key of the operation's record. See
+        /// [`intent_id`](crate::metadata::intent_id).
         intent: String,
         /// A [`Request::Topic`] or a [`Request::Create`].
         request: Box<Request>,
     },
 }
 
-/// A part of the sorted names of a shard's topics. The default has none.
+/// A range within a shard's sorted topic names. The default range is empty.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct NameRange {
-    /// What the names begin with.
+    /// The prefix that all names in the range have.
     pub prefix: String,
-    /// The names follow this one.
+    /// The exclusive lower bound of the range.
     pub after: String,
-    /// The range ends with the name whose [cost](Self::cost) makes the sum reach this.
+    /// The size limit: the range ends with the name at which the total [cost](Self::cost) reaches
+    /// this many bytes.
     pub bytes: usize,
 }
 
 impl NameRange {
-    /// About what a name takes in a list, in bytes. Brokers must agree on it: they tell by it whether more may follow.
+    /// Returns the approximate size of a name in a listing, in bytes. All brokers must compute the
+    /// same size, because they use it to decide whether more names may follow.
     pub fn cost(name: &str) -> usize {
         name.len() + 64
     }
@@ -251,23 +273,24 @@ impl NameRange {
 pub enum TopicRequest {
     /// Whether the topic exists, and its connected clients: [`Answer::Clients`].
     Clients,
-    /// Makes a free name that of a partitioned or scalable topic. The caller admits the memory.
+    /// Creates a partitioned or scalable topic under an unused name. The caller is responsible for
+    /// memory admission.
     ///
-    /// [`Answer::Exists`] if the name has any kind, [`Answer::NoTopic`] without the namespace, and
-    /// [`Answer::TooLarge`] if the store refuses for good. After [`Answer::Failed`] the definition
-    /// may still take effect.
+    /// Answered by [`Answer::Exists`] if any kind of topic has the name, [`Answer::NoTopic`] if the
+    /// namespace is missing, and [`Answer::TooLarge`] if the metadata store rejects the write
+    /// permanently. After [`Answer::Failed`] the definition may still take effect.
     Define(Definition),
     /// Deletes the topic. Refused with [`Answer::Clients`] while clients are connected, unless `force` closes them.
     Delete {
         /// Close producers and consumers.
         force: bool,
     },
-    /// [`Answer::Stats`].
+    /// Requests the topic's statistics. Answered by [`Answer::Stats`].
     Stats {
         /// Include the publish time of each backlog's oldest entry, which may have to be read from disk.
         oldest: bool,
     },
-    /// [`Answer::Internal`].
+    /// Requests the topic's internal statistics. Answered by [`Answer::Internal`].
     InternalStats,
     /// The last message: [`Answer::Id`].
     LastMessageId,
@@ -275,19 +298,20 @@ pub enum TopicRequest {
     Unload,
     /// Terminates the topic. Answered with its last message, also when repeated: [`Answer::Id`].
     Terminate,
-    /// Starts a compaction: [`Answer::Conflict`] if one is under way.
+    /// Starts a compaction. Answered by [`Answer::Conflict`] if a compaction is already running.
     Compact,
-    /// [`Answer::Compaction`].
+    /// Requests the status of the last compaction. Answered by [`Answer::Compaction`].
     CompactionStatus,
-    /// Has the closed ledgers before that of this position offloaded: [`Answer::Conflict`] if that is under way.
+    /// Offloads the closed ledgers that precede this position's ledger. Answered by
+    /// [`Answer::Conflict`] if an offload is already running.
     Offload(Position),
-    /// [`Answer::Offload`].
+    /// Requests the status of the last offload. Answered by [`Answer::Offload`].
     OffloadStatus,
     /// Moves every subscription to the end, and removes the stored entries.
     Truncate,
     /// Ledgers that are due are closed and removed now.
     Trim,
-    /// [`Answer::Properties`].
+    /// Requests the topic's properties. Answered by [`Answer::Properties`].
     Properties,
     /// Sets properties; `None` removes one.
     SetProperties(Vec<(String, Option<String>)>),
@@ -297,9 +321,9 @@ pub enum TopicRequest {
     MessageIdByTime(u64),
     /// The n-th entry, from 1, counted from the first or from the last: [`Answer::Entry`].
     Examine {
-        /// Counted from the first entry.
+        /// Whether to count from the first entry instead of the last.
         earliest: bool,
-        /// Which one, from 1.
+        /// The 1-based index of the entry.
         number: u64,
     },
     /// One entry by its id: [`Answer::Entry`].
@@ -313,31 +337,35 @@ pub enum TopicRequest {
         /// Milliseconds since the Unix epoch.
         before_ms: u64,
     },
-    /// Finds entries that are damaged or missing, and may give them up: [`Answer::Unreadable`].
+    /// Finds damaged or missing entries, and optionally marks them as lost. Answered by
+    /// [`Answer::Unreadable`].
     Unreadable(UnreadableSearch),
-    /// What decides the future of a segment: [`Answer::Usage`]. It loads an idle one only if it must.
+    /// Requests the data that decides whether a scalable topic's segment is split, merged or
+    /// deleted: [`Answer::Usage`]. Loads an unloaded segment only if necessary.
     Usage,
-    /// What a segment passes on to its children, with the producers from this number on: [`Answer::Heritage`].
+    /// Requests the state that a segment passes on to its child segments, listing producers from
+    /// this offset: [`Answer::Heritage`].
     Heritage(u32),
-    /// Gives that to a child that has had no client.
+    /// Applies a parent segment's state to a child segment that has not had a client yet.
     Inherit(Box<Heritage>),
-    /// Has its replicators connect, and its replicated subscriptions announced again.
+    /// Makes the topic's replicators connect to their target clusters, and announces its replicated
+    /// subscriptions again.
     CompareTargets,
     /// Appends a part of a package's file, unless the topic has it already.
     StorePart {
-        /// The number of parts before it, which becomes its sequence id.
+        /// The 0-based index of the part, which becomes its sequence id.
         number: u64,
-        /// Its bytes.
+        /// The content of the part.
         #[serde(with = "wire::bytes")]
         data: bytes::Bytes,
     },
-    /// About a transaction.
+    /// A transaction request.
     Transaction(transactions::TransactionRequest),
-    /// About one of its subscriptions.
+    /// A request for one of the topic's subscriptions.
     Subscription {
         /// The subscription's name.
         name: String,
-        /// The request.
+        /// The operation to perform on the subscription.
         request: SubscriptionRequest,
     },
 }
@@ -349,7 +377,8 @@ impl From<transactions::TransactionRequest> for TopicRequest {
 }
 
 impl TopicRequest {
-    /// Whether the request may be repeated when its answer is lost, because that changes nothing.
+    /// Returns whether the request is idempotent, so it can safely be retried when its response is
+    /// lost.
     pub fn only_reads(&self) -> bool {
         match self {
             Self::Clients
@@ -376,7 +405,7 @@ impl TopicRequest {
             | Self::SetProperties(_)
             | Self::ClearBacklog
             | Self::ExpireAll { .. } => false,
-            // These may write, but a repetition changes nothing more.
+            // These requests may write, but repeating them has no further effect.
             Self::Transaction(_)
             | Self::Unreadable(_)
             | Self::Heritage(_)
@@ -391,22 +420,23 @@ impl TopicRequest {
 /// The target of a cursor move.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorTarget {
-    /// The next entry; [`Position::EARLIEST`] and [`Position::LATEST`] have their meaning.
+    /// The next entry to deliver, which may be [`Position::EARLIEST`] or [`Position::LATEST`].
     pub position: Position,
-    /// The next message of that entry, if it is a batch; below 0: its first.
+    /// The batch index of the next message to deliver; a negative index means the entry's first
+    /// message.
     pub batch_index: i32,
-    /// The message named is not to be delivered itself.
+    /// Whether the target message itself is excluded from delivery.
     pub excluded: bool,
 }
 
 /// A message that is to be skipped.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SkippedId {
-    /// Its entry; the last one if it has chunks.
+    /// The message's entry; for a chunked message, the entry of the last chunk.
     pub position: Position,
-    /// Its place in a batch; `None` for the whole entry.
+    /// The message's batch index; `None` skips the whole entry.
     pub batch_index: Option<u32>,
-    /// Its first entry, if it has chunks.
+    /// The entry of the first chunk, for a chunked message.
     pub first_chunk: Option<Position>,
 }
 
@@ -427,42 +457,45 @@ pub enum SubscriptionRequest {
     /// Deletes the subscription. Refused with [`Answer::Clients`] while consumers are connected, unless `force` closes
     /// them.
     Delete {
-        /// Close consumers.
+        /// Whether to disconnect the subscription's consumers instead of failing.
         force: bool,
     },
     /// Acknowledges the next `n` unacknowledged entries.
     Skip(u64),
-    /// Acknowledges everything.
+    /// Acknowledges the subscription's whole backlog.
     SkipAll,
     /// Acknowledges single messages, and leaves consumers connected. [`Answer::Conflict`] if one does not exist.
     SkipIds(Vec<SkippedId>),
-    /// Back or forth to the first message published at this time or later, milliseconds since the Unix epoch.
+    /// Resets the cursor to the first message published at or after this time, in milliseconds
+    /// since the Unix epoch.
     ResetToTime(u64),
-    /// Back or forth to a message.
+    /// Resets the cursor backward or forward to a message.
     ResetTo(CursorTarget),
-    /// Acknowledges what was published before this time, milliseconds since the Unix epoch.
-    /// [`Answer::NothingToExpire`] if nothing was.
+    /// Acknowledges the messages published before this time, in milliseconds since the Unix epoch.
+    /// Answered by [`Answer::NothingToExpire`] if there are none.
     ExpireBefore(u64),
     /// Acknowledges everything up to a message, that one included if it is not `excluded`.
     ExpireTo(CursorTarget),
     /// The n-th unacknowledged entry, from 1: [`Answer::Entry`].
     Peek(u64),
-    /// Counts its backlog from this entry on: [`Answer::Backlog`].
+    /// Analyzes the subscription's backlog, starting at this entry. Answered by
+    /// [`Answer::Backlog`].
     Analyze(Position),
-    /// Counts the entries that wait for their delivery times: [`Answer::Scheduled`].
+    /// Counts the delayed entries that are not due yet. Answered by [`Answer::Scheduled`].
     Scheduled {
-        /// At most 100 times in rising order, in milliseconds since the Unix epoch.
+        /// Histogram bounds for the delivery times: at most 100, ascending, in milliseconds since
+        /// the Unix epoch.
         bounds_ms: Vec<u64>,
         /// How many of the earliest entries are listed, at most 100.
         next: u32,
     },
-    /// Turns its replication to other clusters on or off.
+    /// Enables or disables replication of the subscription to other clusters.
     SetReplicated(bool),
-    /// [`Answer::Replicated`].
+    /// Asks whether the subscription is replicated. Answered by [`Answer::Replicated`].
     IsReplicated,
-    /// Replaces its properties.
+    /// Replaces the subscription's properties.
     SetProperties(Vec<(String, String)>),
-    /// [`Answer::Properties`].
+    /// Requests the subscription's properties. Answered by [`Answer::Properties`].
     Properties,
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use vela_config::{QuotaPolicy, Value};
 
-/// What a backlog quota limits.
+/// The quantity that a backlog quota limits.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
 pub enum QuotaKind {
     /// Bytes after the mark-delete position of the slowest subscription.
@@ -15,7 +15,7 @@ pub enum QuotaKind {
 }
 
 impl QuotaKind {
-    /// In the order in which they are checked.
+    /// All quota kinds, in the order in which they are checked.
     pub const ALL: [QuotaKind; 2] = [QuotaKind::Size, QuotaKind::Age];
 
     /// The quota kind's name in the admin API.
@@ -26,7 +26,7 @@ impl QuotaKind {
         }
     }
 
-    /// The unit of its limit.
+    /// Returns the unit of the quota's limit, for use in messages.
     pub fn unit(self) -> &'static str {
         match self {
             QuotaKind::Size => "bytes",
@@ -38,16 +38,17 @@ impl QuotaKind {
 /// A backlog that has reached its quota.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct QuotaExceeded {
-    /// Which quota.
+    /// The kind of quota that was exceeded.
     pub kind: QuotaKind,
     /// The action at the limit.
     #[serde(with = "super::wire::setting")]
     pub policy: QuotaPolicy,
     /// The quota, bytes or seconds.
     pub limit: u64,
-    /// The backlog, in the same unit.
+    /// The actual backlog, in bytes or seconds like `limit`.
     pub actual: u64,
-    /// Wall clock when a check first found it so, milliseconds; the present if none has yet.
+    /// Time when a quota check first found the quota exceeded, in Unix milliseconds; the current
+    /// time if no check has yet.
     pub since_ms: u64,
     /// The slowest subscription.
     pub subscription: String,
@@ -72,13 +73,15 @@ pub struct QuotaStats {
     pub limit_bytes: Option<u64>,
     /// The quota by age.
     pub limit_seconds: Option<u64>,
-    /// Checks that have evicted something: by size, by age.
+    /// Number of quota checks that evicted entries, for the size quota and the age quota.
     pub evictions: [u64; 2],
     /// Entries evicted, counted for each subscription.
     pub evicted_entries: u64,
-    /// With a quota by age: the slowest subscription, and when the oldest entry that the last check saw was published.
+    /// With an age quota: the slowest subscription, and the publish time of its oldest entry as of
+    /// the last check.
     pub oldest: Option<(String, u64)>,
-    /// The quota that is exceeded; of two, one that refuses producers.
+    /// The quota that is exceeded. If both are exceeded, a quota that rejects producers takes
+    /// precedence.
     pub exceeded: Option<QuotaExceeded>,
 }
 
@@ -116,18 +119,19 @@ impl RateLevel {
     }
 }
 
-/// A subscription that has entries and permits, and waits for a dispatch rate.
+/// The dispatch rate limit that throttles a subscription which has both entries and permits.
 #[derive(Copy, Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Throttled {
     /// The scope of the rate.
     pub level: RateLevel,
     /// The limit is in bytes, not in messages.
     pub bytes: bool,
-    /// For each period.
+    /// The number of messages or bytes allowed per period.
     pub limit: u64,
-    /// The period.
+    /// The length of the rate limit's period, in seconds.
     pub period_seconds: u32,
-    /// Wall clock since when only rates have limited the deliveries, milliseconds.
+    /// Time since which only rate limits have restricted delivery, in milliseconds since the Unix
+    /// epoch.
     pub since_ms: u64,
 }
 
@@ -142,19 +146,20 @@ impl fmt::Display for Throttled {
     }
 }
 
-/// The dispatch rates of a subscription.
+/// Statistics of a subscription's dispatch rate throttling.
 #[derive(Copy, Clone, Default, PartialEq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ThrottleStats {
     /// How often the subscription was throttled, by messages and by bytes: by its own rate, its topic's, and the
     /// broker's. Pulsar has no counter for resource groups, so they count as the broker.
     pub events: [[u64; 2]; 3],
-    /// The rate that the subscription waits for now.
+    /// The rate limit that currently throttles the subscription.
     pub held: Option<Throttled>,
 }
 
 impl ThrottleStats {
-    /// Counts a wait for a dispatch rate as it begins: as in Pulsar, once for each unit that the rate limits.
+    /// Counts the start of a throttling event. As in Pulsar, the event counts once for each unit
+    /// (messages, bytes) that the rate limits.
     pub(crate) fn count(&mut self, level: RateLevel, in_messages: bool, in_bytes: bool) {
         let [messages, bytes] = match level {
             RateLevel::Subscription => &mut self.events[0],
@@ -178,15 +183,15 @@ impl ThrottleStats {
 /// Counters of a resource group: messages and bytes published, then messages and bytes delivered.
 pub type GroupUsage = [u64; 4];
 
-/// What the other brokers of a cluster have lately used of a resource group's rates.
+/// The recent usage of a resource group's rate limits by the other brokers of the cluster.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 pub struct GroupCharge {
     /// The group's name.
     pub group: String,
-    /// The sums over those brokers.
+    /// The usage summed over the other brokers.
     pub used: GroupUsage,
-    /// How many brokers have added to each sum.
+    /// Number of brokers that contributed to each counter of `used`.
     pub brokers: [u64; 4],
-    /// The time in which they have, milliseconds.
+    /// The time span that the usage covers, in milliseconds.
     pub span_ms: u64,
 }

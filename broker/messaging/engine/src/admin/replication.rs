@@ -1,4 +1,5 @@
-//! What the engine and the pump, which sends entries to other clusters, tell each other beside the wire protocol.
+//! Messages exchanged outside the wire protocol between the engine and the replication sender
+//! (pump), which sends entries to other clusters.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -11,57 +12,66 @@ pub use vela_log::replicators::CURSOR_PREFIX;
 use super::policies::Throttled;
 use crate::name::TopicName;
 
-/// The local address of the pump's connection, which needs no credentials and is the only one that may read the cursors
-/// of replicators. A socket that was accepted on a port always has a specific address and a port other than 0.
+/// The local address that identifies the replication sender's in-process connection. That
+/// connection needs no credentials, and only it may read replicator cursors. The address cannot be
+/// spoofed: an accepted socket always has a specific address and a nonzero port.
 pub const LOCAL_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
 
-/// What follows the version in a GET_SCHEMA of the pump that is not to find a deleted schema.
+/// A suffix that the replication sender appends to the version in GET_SCHEMA, so that deleted
+/// schemas are not returned.
 pub const UNLESS_DELETED: &[u8] = b"unless-deleted";
 
-/// The subscription by which the pump reads a topic for this cluster.
+/// Returns the name of the subscription through which a topic is replicated to `cluster`.
 pub fn cursor_name(cluster: &str) -> String {
     format!("{CURSOR_PREFIX}{cluster}")
 }
 
-/// A replicator that has work, and no reader.
+/// A replicator that has entries to send, but whose cursor the replication sender is not reading
+/// yet.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Wanted {
-    /// Its topic.
+    /// The replicated topic.
     pub topic: TopicName,
-    /// Its target.
+    /// The target cluster.
     pub cluster: Arc<str>,
 }
 
-/// What the pump reports of a replicator.
+/// A status report from the replication sender (pump) about one replicator.
 #[derive(Clone, Debug)]
 pub struct Report {
-    /// Its topic.
+    /// The replicated topic.
     pub topic: TopicName,
-    /// Its target.
+    /// The target cluster.
     pub cluster: Arc<str>,
-    /// How it fares.
+    /// The replicator's connection state.
     pub state: ReplicatorState,
-    /// Messages of a non-persistent topic that the pump has given up since the last report.
+    /// Number of messages of a non-persistent topic that the replication sender dropped since the
+    /// last report.
     pub dropped: u64,
-    /// What the target has said when it accepted a producer since the last report.
+    /// The target's handshake response, if the target has accepted a producer since the last
+    /// report.
     pub greeting: Option<Greeting>,
 }
 
 /// The key in the metadata of PRODUCER by which a replicator asks for a [`Greeting`].
 pub const GREETING_WANTED: &str = "vela.replication.greeting";
-/// The key by which it says that it shares its connection, and would move to another for [`SLOWED`].
+/// The PRODUCER metadata key by which a replicator declares that it shares its connection, and can
+/// switch to another connection on [`SLOWED`].
 pub const SHARES_LINK: &str = "vela.replication.shared";
-/// The refusal of an entry for which a publish rate would stop such a connection.
+/// The error that rejects a replicated entry when a publish rate limit would otherwise throttle a
+/// shared replication connection.
 pub const SLOWED: &str =
     "the topic is at its publish rate: send on a connection that may be slowed";
 
-/// What a target has of a topic. It follows the producer's name in PRODUCER_SUCCESS, as a line of JSON.
+/// The state of a topic on the target cluster, returned to a replicator as a JSON line after the
+/// producer name in PRODUCER_SUCCESS.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Greeting {
-    /// When the topic was created there; `None` if the target is Pulsar, or a Vela that takes no acknowledgments by origin.
+    /// The topic's creation time on the target; `None` if the target is Pulsar, or a Vela broker
+    /// that does not accept acknowledgments by origin position.
     pub created_ms: Option<u64>,
-    /// The last entry of the source that it has stored.
+    /// The last entry from the source cluster that the target has stored.
     pub last: Option<Position>,
 }
 
@@ -70,7 +80,8 @@ impl Greeting {
         format!("{name}\n{}", serde_json::json!(self))
     }
 
-    /// The greeting in the name that a target has answered with.
+    /// Parses the target's topic state from the producer name in PRODUCER_SUCCESS. Returns the
+    /// default if there is none.
     pub fn of(name: &str) -> Self {
         let line = name
             .rsplit_once('\n')
@@ -82,26 +93,27 @@ impl Greeting {
 /// Whether a replicator can send.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicatorState {
-    /// The target has accepted its producer.
+    /// The target cluster has accepted the replicator's producer.
     Connected {
         /// The target's broker.
         address: String,
     },
-    /// It cannot send, and will try again.
+    /// The replicator cannot send, and will retry.
     Waiting {
         /// The step that has failed.
         cause: WaitCause,
-        /// The error, which may be in the target's words. The engine keeps 512 bytes.
+        /// The error message, which may come from the target cluster. The engine truncates it to
+        /// 512 bytes.
         text: String,
-        /// The entry that does not pass, if the cause lies in one.
+        /// The entry that cannot be replicated, if a single entry causes the failure.
         entry: Option<Position>,
     },
 }
 
-/// The step at which a replicator waits.
+/// The step of replication that has failed.
 #[derive(Copy, Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WaitCause {
-    /// The target has no usable record.
+    /// The target cluster has no usable configuration in the metadata.
     Cluster,
     /// Connecting, logging in or looking the topic up has failed, or the target does not answer.
     Connection,
@@ -113,42 +125,46 @@ pub enum WaitCause {
     Schema,
     /// The target refuses an entry.
     Entry,
-    /// This broker does not let the pump read.
+    /// This broker does not let the replication sender read the topic.
     Source,
 }
 
-/// What a topic has sent to one cluster since it was loaded. Rates are per second over the last whole window.
+/// Statistics of a topic's replication to one cluster since the topic was loaded. Rates are per
+/// second over the last complete window.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OutboundStats {
-    /// The replicator can send. One that has nothing to send counts as connected until an attempt fails.
+    /// Whether the replicator can send. A replicator with nothing to send counts as connected until
+    /// an attempt fails.
     pub connected: bool,
-    /// The pump's last report.
+    /// The state that the replication sender last reported.
     pub state: Option<ReplicatorState>,
-    /// Wall clock when it connected or began to wait, milliseconds; 0 without a report.
+    /// Time when the replicator connected or began to wait, in Unix milliseconds; 0 if no state was
+    /// reported.
     pub since_ms: u64,
-    /// Entries from the first one on that the target has not confirmed.
+    /// Number of entries in the replication backlog, starting at the first entry that the target
+    /// has not confirmed.
     pub backlog: u64,
-    /// Their bytes.
+    /// Size of the replication backlog, in bytes.
     pub backlog_size: u64,
-    /// The age of that first entry by its publish time, milliseconds.
+    /// Age of the oldest unconfirmed entry by its publish time, in milliseconds.
     pub delay_ms: u64,
     /// Messages per second.
     pub rate_out: f64,
     /// Bytes per second.
     pub throughput_out: f64,
-    /// Messages in all. One that is sent again counts again.
+    /// Total messages sent, including resends.
     pub messages_out: u64,
-    /// Bytes in all.
+    /// Total bytes sent.
     pub bytes_out: u64,
     /// Entries per second that a TTL or a backlog quota has removed from the backlog.
     pub expire_rate: f64,
-    /// Such entries in all.
+    /// Total entries that a TTL or a backlog quota has removed from the replication backlog.
     pub expired: u64,
     /// Messages per second of a non-persistent topic that could not be sent.
     pub drop_rate: f64,
-    /// Set while `replicatorDispatchRate` holds the replicator.
+    /// Set while `replicatorDispatchRate` throttles the replicator.
     pub throttled: Option<Throttled>,
-    /// The damaged entry that stops it.
+    /// The damaged entry that blocks the replicator.
     pub unreadable: Option<Position>,
 }

@@ -3,24 +3,25 @@
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 
-/// How many unacknowledged entries fall due when, and the next ones.
+/// A histogram of the delivery times of unacknowledged delayed entries, and the entries that are
+/// due next.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Scheduled {
-    /// For each bound of the request, the entries that are due before it and not before the previous one. One more count
-    /// follows, of all later entries.
+    /// For each requested bound, the number of entries due between the previous bound (inclusive)
+    /// and this bound. A final element counts all later entries.
     pub counts: Vec<u64>,
     /// The earliest entries that were found, in the order of their times.
     pub next: Vec<ScheduledEntry>,
-    /// False if the backlog was too large to count. The counts may then include acknowledged entries, and entries that
-    /// are in no schedule yet may be missing.
+    /// False if the backlog was too large to count. The counts may then include acknowledged
+    /// entries, and may miss entries that are not in the on-disk delivery time index yet.
     pub exact: bool,
 }
 
-/// An entry that waits for its time.
+/// A delayed entry that is not due yet.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize, Deserialize)]
 pub struct ScheduledEntry {
-    /// Its delivery time, in milliseconds since the Unix epoch.
+    /// The entry's delivery time, in milliseconds since the Unix epoch.
     pub deliver_at_ms: u64,
-    /// Its position.
+    /// The entry's position.
     pub position: Position,
 }

@@ -1,41 +1,44 @@
-//! What a segment of a scalable topic reports about itself.
+//! The state that a segment of a scalable topic reports about itself.
 
 use serde::{Deserialize, Serialize};
 
 use crate::layout::scalable::scaling::Traffic;
 
-/// What decides whether a segment is split, merged or deleted.
+/// The data that decides whether a segment of a scalable topic is split, merged or deleted.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SegmentUsage {
-    /// Its counters since it was loaded.
+    /// The segment's traffic counters since it was loaded.
     pub traffic: Traffic<u64>,
-    /// It takes no messages.
+    /// Whether the segment is terminated and rejects new messages.
     pub is_terminated: bool,
-    /// It takes messages, or has some that a subscription, a reader, a transaction or a retention needs.
+    /// Whether the segment still accepts messages, or has messages that a subscription, reader,
+    /// transaction or retention policy needs.
     pub is_needed: bool,
     /// The subscriptions that have had no consumer here for longer than their expiration time.
     pub expired: Vec<String>,
-    /// A cluster that has replicated to it, when it was an ordinary topic.
+    /// A cluster that replicated to this segment while it was an ordinary topic.
     pub source: Option<String>,
 }
 
-/// The state of a segment that its children need, and what they could not get.
+/// The state that child segments inherit from a parent segment, and flags for state that cannot be
+/// inherited.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Heritage {
-    /// The last epoch of exclusive access.
+    /// The last topic epoch of exclusive producer access.
     pub epoch: Option<u64>,
     /// The addresses of the connections whose producers are fenced.
     pub fenced: Vec<String>,
-    /// Named producers that have ended, without the segment's id, and their highest sequence ids.
+    /// The highest sequence id of each named producer that has ended, by producer name without the
+    /// segment suffix.
     pub sequences: Vec<(String, i64)>,
-    /// Where the next page of these begins.
+    /// The offset at which the next page of `sequences` begins.
     pub next: Option<u32>,
     /// A named producer that deduplication remembers, and that may still run.
     pub running: Option<String>,
-    /// It has a compacted view.
+    /// Whether the segment has a compacted view.
     pub is_compacted: bool,
-    /// It takes no messages.
+    /// Whether the segment is terminated and rejects new messages.
     pub is_terminated: bool,
 }

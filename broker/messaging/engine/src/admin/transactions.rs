@@ -1,5 +1,6 @@
-//! Requests about transactions. Sessions, coordinators and topics send them to each other as the admin API sends its
-//! own, so they wait for a shard that is moving, and follow it to another broker. Each may be repeated.
+//! Transaction requests between sessions, coordinators and topics. They are routed like admin
+//! requests, so they wait for a moving shard and follow it to another broker. Every request is safe
+//! to retry.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +10,11 @@ pub use vela_log::transactions::{Decision, TxnId};
 
 use crate::name::TopicName;
 
-/// The number of coordinators. It never changes, since ids outlive brokers in the checkpoints of applications.
+/// The number of transaction coordinators. This must never change, because applications store
+/// transaction ids in checkpoints that outlive brokers.
 pub const COORDINATORS: u32 = 16;
-/// The partitioned topic by which clients find them. Coordinator k is state of partition k.
+/// The partitioned topic through which clients discover transaction coordinators. Partition k
+/// stores the state of coordinator k.
 pub const COORDINATOR_TOPIC: &str = "persistent://pulsar/system/transaction_coordinator_assign";
 
 /// The topic of a coordinator; `None` if there is no such coordinator.
@@ -22,21 +25,24 @@ pub fn coordinator_topic(coordinator: u64) -> Option<TopicName> {
         .filter(|_| coordinator < u64::from(COORDINATORS))
 }
 
-/// A request to the topic of a coordinator, or to a topic that takes part. Times are milliseconds.
+/// A request to a coordinator's topic, or to a topic that takes part in a transaction. Times are in
+/// milliseconds.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum TransactionRequest {
-    /// Opens a transaction: [`TransactionAnswer::Opened`]. It creates the coordinator's topic.
+    /// Opens a transaction, creating the coordinator's topic if needed. Answered by
+    /// [`TransactionAnswer::Opened`].
     Open { role: String, timeout_ms: u64 },
-    /// Notes topics that are to be told the outcome: [`TransactionAnswer::Added`]. With a `role`, the transaction must be
-    /// that role's.
+    /// Registers topics as participants that must be notified of the outcome:
+    /// [`TransactionAnswer::Added`]. If `role` is set, that role must own the transaction.
     Add {
         #[serde(with = "id")]
         txn: TxnId,
         role: Option<String>,
         topics: Vec<String>,
     },
-    /// Ends a transaction: [`Answer::Done`](super::Answer::Done), also if it has ended in that way before.
+    /// Commits or aborts a transaction. Answered by [`Answer::Done`](super::Answer::Done), even if
+    /// the transaction already ended with the same decision.
     End {
         #[serde(with = "id")]
         txn: TxnId,
@@ -46,28 +52,30 @@ pub enum TransactionRequest {
     },
     /// Asks whether a transaction has ended: [`TransactionAnswer::Outcome`].
     Outcome(#[serde(with = "id")] TxnId),
-    /// [`TransactionAnswer::Coordinator`].
+    /// Requests a coordinator's statistics. Answered by [`TransactionAnswer::Coordinator`].
     DescribeCoordinator,
-    /// [`TransactionAnswer::Transaction`].
+    /// Requests the state of one transaction. Answered by [`TransactionAnswer::Transaction`].
     DescribeTransaction(#[serde(with = "id")] TxnId),
 
-    /// Lets a topic take entries and acknowledgments of a transaction: [`Answer::Done`](super::Answer::Done).
+    /// Allows a topic to accept a transaction's entries and acknowledgments. Answered by
+    /// [`Answer::Done`](super::Answer::Done).
     Join {
         #[serde(with = "id")]
         txn: TxnId,
         role: String,
         deadline_ms: u64,
     },
-    /// Tells a topic the outcome: [`Answer::Done`](super::Answer::Done).
+    /// Notifies a participating topic of the transaction's outcome. Answered by
+    /// [`Answer::Done`](super::Answer::Done).
     Finish {
         #[serde(with = "id")]
         txn: TxnId,
         #[serde(with = "DecisionWire")]
         decision: Decision,
     },
-    /// [`TransactionAnswer::Topic`].
+    /// Requests a topic's transaction state. Answered by [`TransactionAnswer::Topic`].
     DescribeTopic,
-    /// What an entry is to transactions: [`TransactionAnswer::Entry`].
+    /// Requests the transactional state of an entry. Answered by [`TransactionAnswer::Entry`].
     DescribeEntry {
         position: Position,
         subscription: Option<String>,
@@ -76,27 +84,30 @@ pub enum TransactionRequest {
     },
 }
 
-/// See [`TransactionRequest`].
+/// The response to a [`TransactionRequest`].
 #[derive(Debug, Serialize, Deserialize)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum TransactionAnswer {
     /// The new transaction.
     Opened(#[serde(with = "id")] TxnId),
-    /// What the topics are to know of the transaction.
+    /// The topics were registered. Holds the transaction's owner role and deadline, which the
+    /// topics need to join it.
     Added {
         role: String,
         deadline_ms: u64,
     },
     /// The transaction is still open.
     Open,
-    /// It has ended. One that the coordinator does not know counts as cancelled.
+    /// The transaction has ended. A transaction that the coordinator does not know counts as
+    /// cancelled.
     Outcome(#[serde(with = "DecisionWire")] Decision),
-    /// There is no such transaction, or it was aborted; and which of them.
+    /// The transaction does not exist or was aborted. The error message says which.
     NotFound(String),
-    /// The transaction has ended otherwise than the request needs.
+    /// The transaction has already ended with an outcome that conflicts with the request.
     WrongState(String),
     Coordinator(Box<CoordinatorStats>),
-    /// The transaction unless it is done, and whether it is committed if it is known to have ended.
+    /// The state of a transaction: `active` is set until it is complete, and `is_committed` once it
+    /// is known to have ended.
     Transaction {
         active: Option<Box<ActiveTransaction>>,
         is_committed: Option<bool>,
@@ -105,45 +116,46 @@ pub enum TransactionAnswer {
     Entry(EntryState),
 }
 
-/// A coordinator. Its counters begin anew when its shard is loaded.
+/// The statistics of a transaction coordinator. The counters reset when the coordinator's shard is
+/// loaded.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct CoordinatorStats {
-    /// The highest number given.
+    /// The highest transaction sequence number assigned so far.
     pub last: u64,
-    /// Outcomes up to this number may be forgotten.
+    /// The outcomes of transactions up to this sequence number may have been discarded.
     pub forgotten: u64,
     /// The transactions that are not done, oldest first.
     pub active: Vec<ActiveTransaction>,
-    /// Its counters.
+    /// The coordinator's transaction counters.
     pub counts: TransactionCounts,
 }
 
-/// Transactions since a topic or a coordinator was loaded.
+/// Transaction counters of a topic or a coordinator, since it was loaded.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionCounts {
-    /// Opened, or joined.
+    /// Number of transactions opened by the coordinator, or joined by the topic.
     pub created: u64,
-    /// Committed.
+    /// Number of committed transactions.
     pub committed: u64,
-    /// Aborted in any way.
+    /// Number of transactions aborted for any reason.
     pub aborted: u64,
-    /// Those of them that have timed out.
+    /// Number of transactions aborted by a timeout.
     pub timed_out: u64,
 }
 
 /// The transactions of a topic or a subscription, since the topic was loaded.
 #[derive(Copy, Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionTally {
-    /// Those that are open now. Only a topic counts them.
+    /// Number of currently open transactions. Counted only for topics.
     pub open: u64,
-    /// Committed.
+    /// Number of committed transactions.
     pub committed: u64,
-    /// Aborted in any way.
+    /// Number of transactions aborted for any reason.
     pub aborted: u64,
 }
 
 impl TransactionTally {
-    /// Adds those of another topic.
+    /// Adds the transaction counts of another topic.
     pub fn add(&mut self, other: &Self) {
         self.open += other.open;
         self.committed += other.committed;
@@ -151,7 +163,7 @@ impl TransactionTally {
     }
 }
 
-/// The upper bounds of the classes of [`CoordinatorMetrics::durations`], milliseconds.
+/// The upper bounds of the histogram buckets of [`CoordinatorMetrics::durations`], in milliseconds.
 pub(crate) const DURATIONS_MS: [u64; 13] = [
     10, 20, 50, 100, 500, 1000, 5000, 15_000, 30_000, 60_000, 300_000, 1_500_000, 3_000_000,
 ];
@@ -161,11 +173,12 @@ pub(crate) const DURATIONS_MS: [u64; 13] = [
 pub struct CoordinatorMetrics {
     /// Transactions that are not done.
     pub active: u64,
-    /// When the oldest of them was opened, milliseconds since 1970; 0 if there is none.
+    /// Time when the oldest active transaction was opened, in milliseconds since the Unix epoch; 0
+    /// if there is none.
     pub oldest_ms: u64,
-    /// Its counters.
+    /// The coordinator's transaction counters.
     pub counts: TransactionCounts,
-    /// Records that it has logged since its shard was loaded.
+    /// Number of log records that the coordinator has written since its shard was loaded.
     pub records: u64,
     /// The transactions that were decided in the last whole window, by how long they were open.
     pub durations: [u64; DURATIONS_MS.len() + 1],
@@ -174,62 +187,64 @@ pub struct CoordinatorMetrics {
 /// A transaction as its coordinator knows it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ActiveTransaction {
-    /// Its id.
+    /// The transaction's id.
     #[serde(with = "id")]
     pub txn: TxnId,
-    /// The role that has opened it.
+    /// The role that opened the transaction.
     pub role: String,
-    /// Milliseconds since 1970.
+    /// Time when the transaction was opened, in milliseconds since the Unix epoch.
     pub opened_ms: u64,
-    /// When it is aborted.
+    /// Time when the transaction times out and is aborted, in milliseconds since the Unix epoch.
     pub deadline_ms: u64,
-    /// Once it has ended: whether it is committed.
+    /// Whether the transaction was committed; `None` while it is open.
     pub is_committed: Option<bool>,
-    /// The full names of its topics.
+    /// The full names of the topics that take part in the transaction.
     pub topics: Vec<String>,
 }
 
-/// A topic's part in transactions.
+/// The transaction state of one topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TopicTransactions {
-    /// The last entry that consumers may get.
+    /// The last entry that consumers may receive (Pulsar's max read position).
     pub readable: Position,
     /// The open transactions.
     pub open: Vec<JoinedTransaction>,
-    /// Ranges of open and aborted entries.
+    /// Number of entry ranges that belong to open or aborted transactions.
     pub ranges: u64,
-    /// Its counters.
+    /// The topic's transaction counters.
     pub counts: TransactionCounts,
 }
 
-/// A transaction as one of its topics knows it.
+/// A participating topic's view of an open transaction.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct JoinedTransaction {
-    /// Its id.
+    /// The transaction's id.
     #[serde(with = "id")]
     pub txn: TxnId,
-    /// The role that has opened it.
+    /// The role that opened the transaction.
     pub role: String,
-    /// When it is aborted, milliseconds since 1970.
+    /// Time when the transaction times out and is aborted, in milliseconds since the Unix epoch.
     pub deadline_ms: u64,
-    /// Its first entry.
+    /// The transaction's first entry on this topic.
     pub first: Option<Position>,
-    /// The subscriptions on which it has acknowledged, each with the position if it has done so cumulatively.
+    /// The subscriptions on which the transaction has acknowledged messages, each with the position
+    /// of its cumulative acknowledgment, if any.
     pub acknowledged: BTreeMap<String, Option<Position>>,
 }
 
-/// What an entry is to transactions.
+/// The transactional state of an entry.
 #[derive(Copy, Clone, Debug, Default, Serialize, Deserialize)]
 pub struct EntryState {
-    /// It belongs to an aborted one.
+    /// Whether the entry belongs to an aborted transaction.
     pub is_aborted: bool,
-    /// It belongs to an open one.
+    /// Whether the entry belongs to an open transaction.
     pub is_open: bool,
-    /// No open one holds it back.
+    /// Whether the entry can be read, because no open transaction blocks it.
     pub is_readable: bool,
-    /// One has acknowledged it, or a part of it, on the subscription.
+    /// Whether a transaction has a pending acknowledgment for all or part of the entry on the
+    /// subscription.
     pub is_reserved: bool,
-    /// The subscription's mark-delete position has reached it.
+    /// Whether the subscription's mark-delete position has reached the entry.
     pub is_passed: bool,
 }
 
@@ -248,12 +263,13 @@ pub mod id {
 
     use super::TxnId;
 
-    /// For `#[serde(with)]`.
+    /// Serializes a transaction id as a coordinator and sequence number pair, for `#[serde(with)]`.
     pub fn serialize<S: Serializer>(txn: &TxnId, serializer: S) -> Result<S::Ok, S::Error> {
         (txn.coordinator(), txn.number()).serialize(serializer)
     }
 
-    /// For `#[serde(with)]`.
+    /// Deserializes a transaction id from a coordinator and sequence number pair, for
+    /// `#[serde(with)]`.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<TxnId, D::Error> {
         let (coordinator, number) = Deserialize::deserialize(deserializer)?;
         TxnId::new(coordinator, number).ok_or_else(|| D::Error::custom("no transaction id"))

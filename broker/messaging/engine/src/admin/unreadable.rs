@@ -1,28 +1,32 @@
-//! The search for a topic's unreadable entries. It goes in steps, so that no request is open for long.
+//! The search for a topic's unreadable entries. The search runs in steps, so that no single request
+//! takes long.
 
 use serde::{Deserialize, Serialize};
 use vela_log::Position;
 use vela_log::given_up::Run;
 
-/// One step. It may be repeated.
+/// One step of the search for unreadable entries. A step is safe to retry.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct UnreadableSearch {
-    /// It reads the entries after this position.
+    /// The exclusive start position of the search.
     pub after: Position,
-    /// It reads none after this one.
+    /// The inclusive end position of the search.
     pub through: Position,
-    /// It reads the compacted view, whose entries have positions of their own.
+    /// Whether to search the compacted view, whose entries have their own positions.
     pub in_view: bool,
-    /// What it finds is given up.
+    /// Whether to mark the unreadable entries as lost, so that subscriptions skip them.
     pub gives_up: bool,
 }
 
-/// What a step has found. If that was to be given up, it is committed.
+/// The result of one search step. If the step marked entries as lost, that change is already
+/// committed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Unreadable {
-    /// The entries that are damaged or missing, also those that were given up before.
+    /// The ranges of damaged or missing entries, including entries that were marked as lost
+    /// earlier.
     pub runs: Vec<Run>,
-    /// The next step, if any. It is the same one while the disk or the bucket fails.
+    /// The next search step, if any. The same step is returned while the disk or the object store
+    /// keeps failing.
     pub next: Option<UnreadableSearch>,
     /// Why the search has ended early.
     pub obstacle: Option<String>,

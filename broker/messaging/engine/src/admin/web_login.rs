@@ -11,7 +11,7 @@ use crate::principal::Principal;
 /// address and a port other than 0.
 pub const LOCAL_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// The `auth_data` of a CONNECT for this principal.
+/// Encodes a principal as the `auth_data` of a CONNECT command.
 pub fn encode(principal: &Principal) -> Vec<u8> {
     let roles = serde_json::json!([&*principal.role, principal.original.as_deref()]);
     roles.to_string().into_bytes()

@@ -1,4 +1,5 @@
-//! How requests and answers are written between brokers, where serde's derived form does not do.
+//! Custom serialization of admin requests and responses between brokers, where serde's derived form
+//! is unsuitable.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -65,7 +66,7 @@ pub(super) mod bytes {
     }
 }
 
-/// The value of a setting, as an operator writes it.
+/// Serializes a setting's value in the text form that operators use in the configuration.
 pub(super) mod setting {
     use serde::de::Error;
     use serde::{Deserialize, Deserializer, Serializer};

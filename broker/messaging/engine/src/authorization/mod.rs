@@ -16,7 +16,7 @@ use super::principal::Principal;
 use vela_config as config;
 use vela_log::replicators::CURSOR_PREFIX;
 
-/// What an operation is done on. The default is the broker as a whole.
+/// The resource that an operation acts on. The default is the broker as a whole.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Resource<'a> {
     /// The tenant; empty if there is none.
@@ -30,7 +30,7 @@ pub struct Resource<'a> {
 }
 
 impl<'a> Resource<'a> {
-    /// `tenant/namespace`.
+    /// Returns the resource for a namespace, given as `tenant/namespace`.
     pub fn namespace(namespace: &'a str) -> Self {
         Self {
             tenant: namespace.split('/').next().unwrap_or_default(),
@@ -48,8 +48,9 @@ impl<'a> Resource<'a> {
         }
     }
 
-    /// What a role must have for an operation on this resource. The messages of `__change_events` are policies, and the
-    /// backlog of a replicator belongs to all subscriptions of its target.
+    /// Returns the permission required for an operation on this resource. Two cases need a tenant
+    /// admin: `__change_events`, whose messages are policies, and a replicator's cursor, whose
+    /// backlog serves all subscriptions on the target cluster.
     fn need(&self, operation: Operation) -> Need {
         match operation.need() {
             Need::Produce | Need::Consume | Need::ConsumeAll | Need::ProduceAndConsume
@@ -81,7 +82,7 @@ impl<'a> Resource<'a> {
 /// Why a role is refused.
 #[derive(Copy, Clone, Debug)]
 enum Denial {
-    /// The role lacks what the operation needs.
+    /// The role lacks the permission that the operation requires.
     Missing,
     /// The subscription is reserved for other roles.
     Reserved,
@@ -89,7 +90,7 @@ enum Denial {
     Prefix,
 }
 
-/// The settings of authorization.
+/// Decides whether a principal may perform an operation, based on the authorization settings.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Authorizer {
     super_users: BTreeSet<String>,
@@ -98,7 +99,7 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    /// `None` if authorization is off.
+    /// Creates an authorizer from the settings. Returns `None` if authorization is disabled.
     pub fn of(settings: &config::Settings) -> Option<Self> {
         settings.authorization_enabled.then(|| Self {
             super_users: settings.super_user_roles.0.iter().cloned().collect(),
@@ -107,7 +108,8 @@ impl Authorizer {
         })
     }
 
-    /// Whether the principal may see everything. Behind a proxy, both roles need that right.
+    /// Returns whether the principal has read access to everything, as a super user or read-only
+    /// role. Behind a proxy, both roles need that access.
     pub fn may_look(&self, principal: Option<&Principal>) -> bool {
         principal.is_some_and(|it| {
             let mut roles = it.original.iter().chain([&it.role]);
@@ -117,10 +119,11 @@ impl Authorizer {
         })
     }
 
-    /// Decides a request. Behind a proxy, both the proxy's role and the client's must pass.
+    /// Checks whether the principal may perform the operation. Behind a proxy, both the proxy's
+    /// role and the client's role must be authorized.
     ///
     /// # Errors
-    /// The text of the refusal. It does not reveal whether the resource exists.
+    /// Returns the error message for the client, which does not reveal whether the resource exists.
     pub fn check(
         &self,
         permissions: &Permissions,
@@ -194,7 +197,8 @@ impl Authorizer {
     }
 }
 
-/// Names come from the client and are cut, so that a refusal stays short.
+/// Builds the error message for a denied operation. Client-supplied names are truncated to keep the
+/// message short.
 fn explain(denial: Denial, role: &str, operation: Operation, resource: Resource<'_>) -> String {
     let need = resource.need(operation);
     let reason = match (denial, resource.subscription) {

@@ -1,19 +1,21 @@
-//! The table of operations and what each needs. Every binary command and every HTTP route names one of them.
+//! The table of operations and the permission that each requires. Every binary command and every
+//! HTTP route maps to one operation.
 
-/// What a role must have. A super user has everything, and a tenant's admin everything within the tenant.
+/// The permission that an operation requires. A super user has all permissions, and a tenant admin
+/// has all permissions within the tenant.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum Need {
-    /// Not even credentials.
+    /// No permission and no credentials are required.
     Nothing,
     /// Valid credentials of any role.
     Login,
-    /// Either permission, on the namespace or on the topic.
+    /// The `produce` or the `consume` permission, on the namespace or on the topic.
     ProduceOrConsume,
     /// The permission `produce`.
     Produce,
     /// The permission `consume`, and the use of the subscription if one is named.
     Consume,
-    /// Like `Consume`, but naming no subscription means all of them.
+    /// Like `Consume`, but a request that names no subscription needs access to all subscriptions.
     ConsumeAll,
     /// The permissions `produce` and `consume`, and the use of the subscription.
     ProduceAndConsume,
@@ -26,7 +28,7 @@ pub enum Need {
 }
 
 impl Need {
-    /// The need's name in refusals and in the list of routes.
+    /// Returns the permission's name, as shown in error messages and in the list of routes.
     pub fn name(self) -> &'static str {
         match self {
             Need::Nothing => "nothing",
@@ -51,7 +53,7 @@ macro_rules! operations {
         }
 
         impl Operation {
-            /// What a role must have for the operation.
+            /// Returns the permission that the operation requires.
             pub fn need(self) -> Need {
                 match self { $( Self::$name => Need::$need, )+ }
             }
@@ -61,7 +63,7 @@ macro_rules! operations {
                 match self { $( Self::$name => $status, )+ }
             }
 
-            /// Completes "is not authorized to".
+            /// Returns the phrase that follows "is not authorized to" in error messages.
             pub fn text(self) -> &'static str {
                 match self { $( Self::$name => $text, )+ }
             }
@@ -71,14 +73,15 @@ macro_rules! operations {
 
 operations! {
     Public                  Nothing           401 "read what is public";
-    // With `authenticateMetricsEndpoint`, authentication has asked for credentials before.
+    // With `authenticateMetricsEndpoint`, the authentication layer has already required
+    // credentials.
     ReadMetrics             Nothing           401 "read metrics";
     ReadVersion             Login             401 "read the broker's version and readiness";
     // The topics are in the body: the handler checks `ManageTopicPermissions` for each.
     SubmitTopicPermissions  Login             401 "submit permissions of several topics";
     // The topics are in the query: a session checks `UseSubscription` for each.
     OpenMultiTopicSocket    Login             401 "open a WebSocket on several topics";
-    // The worker checks the permissions.
+    // The functions worker checks the permissions itself.
     CallFunctionsWorker     Login             401 "call the functions worker";
 
     ListTopics              ProduceOrConsume  403 "list topics and bundles";

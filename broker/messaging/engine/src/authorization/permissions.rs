@@ -8,14 +8,16 @@ use vela_metadata::Table;
 use crate::metadata::topic_policies_key;
 use crate::name::TopicName;
 
-/// The field of a namespace's document that holds the next two.
+/// The field of a namespace's policies that contains `namespace_auth` and
+/// `subscription_auth_roles`.
 pub const AUTH_POLICIES: &str = "auth_policies";
-/// Actions by role.
+/// The policy field that maps each role to its allowed actions on the namespace.
 pub const NAMESPACE_AUTH: &str = "namespace_auth";
-/// Roles by subscription.
+/// The policy field that maps each subscription to the roles that may use it.
 pub const SUBSCRIPTION_ROLES: &str = "subscription_auth_roles";
-/// The field of a topic's own policies with actions by role, by the full name of the topic or of one partition. Pulsar
-/// keeps it with the namespace. Here it is deleted with the topic, however that is deleted.
+/// The field of a topic's policies that maps the full name of the topic or a partition to the
+/// actions allowed per role. Pulsar stores this in the namespace policies. Vela stores it with the
+/// topic, so that deleting the topic always deletes its permissions.
 pub const DESTINATION_AUTH: &str = "destination_auth";
 
 /// The roles that have one permission.
@@ -93,11 +95,12 @@ impl Namespace {
 /// A replica of the permissions in the metadata store. Documents without grants take no memory.
 #[derive(Clone, Debug, Default)]
 pub struct Permissions {
-    /// By tenant.
+    /// The admin roles of each tenant.
     pub(super) admins: BTreeMap<String, BTreeSet<String>>,
-    /// By `tenant/namespace`.
+    /// The grants of each namespace, keyed by `tenant/namespace`.
     pub(super) namespaces: BTreeMap<String, Namespace>,
-    /// By the key of the topic's policies, then by full name.
+    /// Topic-level grants, keyed by the metadata key of the topic's policies and then by full topic
+    /// name.
     topics: BTreeMap<String, BTreeMap<String, Grants>>,
     revision: u64,
 }
@@ -126,7 +129,8 @@ impl Permissions {
         self.revision += u64::from(changed);
     }
 
-    /// Rises whenever a permission changes, and not with other policies.
+    /// Returns a counter that increases whenever a permission changes. Changes to other policies do
+    /// not affect it.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -139,7 +143,8 @@ impl Permissions {
     }
 }
 
-/// True if the table has changed.
+/// Sets `key` to `new`, or removes the key if `new` is the default. Returns `true` if the table may
+/// have changed.
 fn replace<T: Default + PartialEq>(table: &mut BTreeMap<String, T>, key: &str, new: T) -> bool {
     if new == T::default() {
         return table.remove(key).is_some();

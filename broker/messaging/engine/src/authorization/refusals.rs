@@ -1,4 +1,5 @@
-//! The requests that a core has lately refused for lack of a permission, kept for `vela why`.
+//! The requests that a core recently rejected as unauthorized, kept for the `vela why` diagnosis
+//! command.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -8,26 +9,28 @@ use crate::name::TopicName;
 use crate::principal::Principal;
 use crate::time::Now;
 
-/// Distinct refusals that a core keeps. Beyond, the one that was repeated longest ago is forgotten.
+/// Maximum number of distinct authorization failures that a core keeps. Beyond that, the least
+/// recently repeated failure is evicted.
 const REFUSALS_MAX: usize = 64;
-/// Bytes of a subscription's name. A refusal with a longer one is not kept: no subscription can have that name.
+/// Maximum length of a subscription name, in bytes. Failures with a longer name are not recorded,
+/// because no such subscription can exist.
 const SUBSCRIPTION_MAX: usize = 4096;
 /// How long a refusal counts as recent, milliseconds. Clients wait up to a minute between two attempts.
 const RECENT_MS: u64 = 120_000;
 
-/// A refusal of one operation to one role, once or repeatedly.
+/// An authorization failure of one role for one operation, with the number of times it occurred.
 #[derive(Debug)]
 pub(crate) struct Refused {
     pub(crate) principal: Principal,
     pub(crate) operation: Operation,
     pub(crate) topic: TopicName,
     pub(crate) subscription: Option<Box<str>>,
-    /// The client that was refused last.
+    /// The address of the most recently refused client.
     pub(crate) peer: SocketAddr,
     pub(crate) times: u64,
-    /// Wall clock of the first time, milliseconds.
+    /// Time of the first failure, in milliseconds since the Unix epoch.
     pub(crate) since_ms: u64,
-    /// The last time, monotonic milliseconds.
+    /// Time of the last failure, in monotonic milliseconds.
     last_ms: u64,
 }
 
@@ -41,7 +44,7 @@ impl Refused {
     }
 }
 
-/// The refusals of a core, the most recent one last.
+/// A core's recent authorization failures, oldest first.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals(VecDeque<Refused>);
 

@@ -1,23 +1,28 @@
-//! The share of each turn for consumers that are catching up.
+//! Limits the work spent on catch-up reads in each event loop iteration (turn).
 //!
-//! A backlog is there all at once, so its delivery would fill every turn, and receipts would wait for those turns.
+//! A backlog is available all at once, so delivering it would fill every iteration and delay
+//! producer receipts.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::keys::TopicKey;
 
-/// Old entries that a shard delivers in one turn, beside a first [`STRIDE`] of each dispatch pass.
+/// Maximum number of backlog entries that a shard delivers per event loop iteration, in addition to
+/// the first [`STRIDE`] of each dispatch pass.
 const TURN_ENTRIES: usize = 512;
-/// Entries that are charged at once.
+/// Number of entries charged to the catch-up budget at a time.
 pub(crate) const STRIDE: usize = 16;
-/// An entry is old if it is sorted, or this many blocks have been committed after its own.
+/// An entry counts as a catch-up read once this many blocks were committed after its block, or once
+/// it is sorted into a table.
 pub(crate) const RECENT_BLOCKS: u64 = 32;
-/// Topics that resume in each turn.
+/// Number of waiting topics that resume dispatch in each event loop iteration.
 const RESUMED: usize = 2;
-/// While this many topics wait for their turn, no further entries are read: they would evict those that wait.
+/// While this many topics wait for catch-up budget, no further entries are read, because new reads
+/// would evict the waiting topics' cached entries.
 const WAITING_MAX: usize = 8;
 
-/// What is left of this turn's share, and the topics that wait for a later one, each once.
+/// The catch-up read budget of the current event loop iteration, and the queue of topics waiting
+/// for a later iteration.
 #[derive(Debug, Default)]
 pub(crate) struct CatchUp {
     used: usize,
@@ -26,7 +31,8 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Whether a topic may deliver a further [`STRIDE`] of old entries. If not, it resumes in a later turn.
+    /// Returns whether the topic may deliver another [`STRIDE`] of backlog entries. If not, the
+    /// topic is queued for a later event loop iteration.
     pub(crate) fn admits(&mut self, topic: TopicKey) -> bool {
         if self.used < TURN_ENTRIES {
             self.used += STRIDE;
@@ -42,13 +48,14 @@ impl CatchUp {
         self.is_waiting.contains(&topic)
     }
 
-    /// Whether sorted entries should be read now.
+    /// Returns whether more entries should be read from the on-disk tables now.
     #[inline]
     pub(crate) fn wants_reads(&self) -> bool {
         self.waiting.len() < WAITING_MAX
     }
 
-    /// Begins a new share, and returns the topics that resume in it. To be called with the timers, which run once a turn.
+    /// Resets the catch-up budget, and returns the topics that may resume dispatch. Called with the
+    /// timers, once per event loop iteration.
     pub(crate) fn begin_turn(&mut self) -> Vec<TopicKey> {
         self.used = 0;
         let resumed: Vec<_> = self
@@ -61,7 +68,7 @@ impl CatchUp {
         resumed
     }
 
-    /// At once, if a topic waits.
+    /// Returns an immediate wakeup time if any topic is waiting for catch-up budget.
     #[inline]
     pub(crate) fn next_wakeup(&self) -> Option<u64> {
         (!self.waiting.is_empty()).then_some(0)

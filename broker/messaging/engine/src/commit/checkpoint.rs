@@ -1,8 +1,11 @@
-//! The checkpoints of a shard: cut at a block, encoded a part in each turn, written when that block is committed.
+//! Checkpoints of a shard. A checkpoint captures the state as of one log block (the *cut*), is
+//! encoded incrementally over many event loop iterations, and is written once that block is
+//! committed.
 //!
-//! Topics keep changing meanwhile. A topic that the encoder has not reached is added just before its first change, so
-//! the checkpoint has every topic as it was at the cut. Topics that were packed then come from a snapshot, whatever has
-//! become of them. Stored ones are only named.
+//! Topics keep changing during encoding. A topic that the encoder has not reached is added just
+//! before its first change, so the checkpoint has every topic as it was at the cut. Unloaded topics
+//! whose state was in memory (packed) at the cut are taken from a snapshot. Unloaded topics whose
+//! state is in a catalog file are only referenced.
 
 use std::ops::Deref;
 
@@ -14,34 +17,36 @@ use vela_log::checkpoint::Encoder;
 use vela_log::idle::{IdleTopic, IdleTopics, Snapshot, TopicIds};
 use vela_log::{ShardLog, TopicId, TopicState};
 
-/// A turn makes up for at most so many milliseconds since the last part.
+/// Maximum milliseconds of encoding budget that one event loop iteration may use when it runs late.
 const CATCH_UP_MS: u64 = 2;
-/// Log bytes by which the next attempt is put off after a bug.
+/// Number of log bytes by which the next checkpoint is postponed after an internal error.
 const BROKEN_PENALTY: u64 = 64 << 20;
-/// What visiting a topic costs beside its bytes.
+/// The fixed cost of visiting a topic, in bytes of encoding budget.
 const VISIT_BYTES: usize = 128;
-/// The same if it has to be unpacked.
+/// The fixed cost of unpacking an unloaded topic's state, in bytes of encoding budget.
 const UNPACK_BYTES: usize = 1024;
-/// Bytes of a small topic in a checkpoint, about.
+/// Approximate size of a small topic in a checkpoint, in bytes.
 const TOPIC_BYTES: u64 = 320;
-/// Room is reserved in steps of so many bytes, since all cores share the account.
+/// Granularity of memory reservations, in bytes. Coarse steps limit updates to the memory account,
+/// which all cores share.
 const ROOM_STEP: u64 = 16 << 10;
 
-/// The state of a topic. It can be read freely, and changed only by way of the checkpoint that may still need it.
+/// A topic's state, guarded for checkpointing. Reads are unrestricted, but a change first lets the
+/// running checkpoint copy the old state.
 #[derive(Debug)]
 pub(crate) struct Checkpointed {
     state: TopicState,
-    /// The last checkpoint that has this state already, or does not need it.
+    /// The number of the last checkpoint that already contains this state, or does not need it.
     cut: u64,
 }
 
 impl Checkpointed {
-    /// The state of a persistent topic.
+    /// Wraps the state of a persistent topic.
     pub(crate) fn new(state: TopicState) -> Self {
         Self { state, cut: 0 }
     }
 
-    /// The state of a topic that is in no checkpoint.
+    /// Wraps the state of a topic that is never included in a checkpoint.
     pub(crate) fn unlogged(state: TopicState) -> Self {
         Self {
             state,
@@ -49,7 +54,8 @@ impl Checkpointed {
         }
     }
 
-    /// The state, to be changed. `checkpoint` is that of the topic's shard.
+    /// Returns the state for modification, after adding it to the shard's running `checkpoint` if
+    /// necessary.
     #[inline]
     pub(crate) fn change(&mut self, checkpoint: &mut Checkpoint) -> &mut TopicState {
         if self.cut < checkpoint.cuts {
@@ -62,7 +68,8 @@ impl Checkpointed {
         self.state
     }
 
-    /// The topic is deleted: a checkpoint that is under way is the last to have it.
+    /// Marks the topic as deleted. A running checkpoint still includes the topic, but later
+    /// checkpoints do not.
     pub(crate) fn delete(&mut self, checkpoint: &mut Checkpoint) {
         checkpoint.add(self);
         self.cut = u64::MAX;
@@ -81,23 +88,26 @@ impl Deref for Checkpointed {
 #[derive(Debug)]
 struct Encoding {
     encoder: Encoder,
-    /// Topics from this id on were made after the cut.
+    /// Topics with this id or a higher id were created after the checkpoint began.
     next_topic: TopicId,
-    /// Topics of the cut that are not added yet.
+    /// Number of topics that belong in the checkpoint and are not added yet.
     missing: i64,
-    /// Those below this id are all added.
+    /// All loaded topics with an id below this have been added.
     from: TopicId,
-    /// The topics that were idle at the cut, and the packed ones among them that are not added yet.
+    /// `idle` is a snapshot of the topics that were unloaded when the checkpoint began. `packed`
+    /// lists those with in-memory state that are not added yet.
     idle: Snapshot,
     packed: TopicIds,
-    /// The others that are added. One that is unloaded and loaded again has forgotten that it is.
+    /// The loaded topics that were already added. This set is needed because a topic loses its own
+    /// marker when it is unloaded and loaded again.
     added: TopicIds,
-    /// When the next part is due, monotonic milliseconds.
+    /// Time when the next encoding step is due, in monotonic milliseconds.
     due_ms: u64,
 }
 
 impl Encoding {
-    /// Encodes packed topics within `budget`. True if none is left.
+    /// Encodes unloaded topics whose state is packed in memory, within `budget` bytes. Returns
+    /// `true` if none is left.
     fn add_packed(&mut self, budget: &mut usize) -> bool {
         while *budget > 0
             && let Some(id) = self.packed.min()
@@ -109,7 +119,7 @@ impl Encoding {
             }
             self.encoder.write(budget);
             if *budget == 0 {
-                // Some of its bitmaps may be left.
+                // Some of the topic's bitmaps may not be encoded yet.
                 return false;
             }
             *budget = budget.saturating_sub(UNPACK_BYTES);
@@ -134,22 +144,24 @@ pub(crate) struct Checkpoint {
     /// The number of checkpoints begun.
     cuts: u64,
     pub(super) last_len: u64,
-    /// For the bytes of the one under way.
+    /// The memory charge for the bytes of the running checkpoint.
     pub(super) charge: Charge,
-    /// See [`Self::reserve`].
+    /// Memory reserved for the growth of unloaded topics' state when it is encoded. See
+    /// [`Self::reserve`].
     room: Promise,
-    /// Bytes that the log had sealed when the last checkpoint was cut.
+    /// The log's total sealed bytes when the last checkpoint began.
     pub(super) cut_at: u64,
-    /// A checkpoint is due at once, because files are deleted only after one: after a start, and after sorts and merges.
+    /// Whether a checkpoint is due immediately. Set after startup and after sorts and merges,
+    /// because files can be deleted only after a checkpoint.
     pub(super) requested: bool,
-    /// Additional log bytes before the next attempt, after one has failed.
+    /// Additional log bytes to wait for before retrying a failed checkpoint.
     pub(super) penalty: u64,
-    /// Topics that catalogs have taken since the last cut.
+    /// Number of topics whose state was moved to catalog files since the last checkpoint began.
     pub(super) stored_since: u64,
 }
 
 impl Checkpoint {
-    /// Whether no checkpoint is under way.
+    /// Returns whether no checkpoint is in progress.
     pub(crate) fn is_idle(&self) -> bool {
         matches!(self.stage, Stage::Idle)
     }
@@ -162,12 +174,13 @@ impl Checkpoint {
         matches!(self.stage, Stage::Writing)
     }
 
-    /// Requests a checkpoint, unless one is under way.
+    /// Requests a checkpoint, unless one is already in progress.
     pub(crate) fn request(&mut self) {
         self.requested |= self.is_idle();
     }
 
-    /// Whether a start would spend much of its time on topics that are stored by now.
+    /// Returns whether much of the last checkpoint consists of topics that have since moved to
+    /// catalog files, which would slow down startup needlessly.
     pub(super) fn is_outweighed(&self) -> bool {
         2 * self.stored_since * TOPIC_BYTES > self.last_len
     }
@@ -179,15 +192,17 @@ impl Checkpoint {
         }
     }
 
-    /// Reserves the bytes by which packed topics grow in a checkpoint, unless the one under way is charged for them. The
-    /// account itself keeps room only for a copy of their packed size.
+    /// Reserves memory for the growth of packed topic states when they are encoded, unless the
+    /// running checkpoint is already charged for it. The memory account by itself reserves only
+    /// their packed size.
     pub(super) fn reserve(&mut self, idle: &IdleTopics, account: &Account) {
         let covered = self.charge.bytes().max(idle.state_bytes() as u64);
         let growth = (idle.checkpoint_bytes() as u64).saturating_sub(covered);
         self.room.set(account, growth - growth % ROOM_STEP);
     }
 
-    /// Begins a checkpoint of so many `topics` and the `idle` ones as of block `seq`. It replaces one that is being encoded.
+    /// Begins a checkpoint as of block `seq`, covering `topics` loaded topics and the `idle`
+    /// topics. Replaces any checkpoint that is still being encoded.
     pub(super) fn begin(
         &mut self,
         seq: u64,
@@ -197,7 +212,8 @@ impl Checkpoint {
         idle: &IdleTopics,
         now_ms: u64,
     ) {
-        // Growing would copy all of it in one turn.
+        // Preallocate generously: growing the buffer would copy the whole checkpoint in one event
+        // loop iteration.
         let estimate = topics as u64 * TOPIC_BYTES + idle.checkpoint_bytes() as u64;
         let expected = self.last_len.max(estimate);
         let capacity = usize::try_from(expected + expected / 2).unwrap_or(0);
@@ -232,7 +248,8 @@ impl Checkpoint {
         }
     }
 
-    /// The bytes that may be encoded now, at so many a millisecond; `None` if no part is due.
+    /// Returns the number of bytes that may be encoded now at `bytes_per_ms`, or `None` if no
+    /// encoding step is due.
     pub(crate) fn begin_part(&mut self, bytes_per_ms: usize, now_ms: u64) -> Option<usize> {
         let Stage::Encoding(encoding) = &mut self.stage else {
             return None;
@@ -242,8 +259,9 @@ impl Checkpoint {
         Some(bytes_per_ms * (late_ms + 1).min(CATCH_UP_MS) as usize)
     }
 
-    /// Encodes what was added, within `budget`. If budget is left, returns the topic to [add](Self::add) next: the
-    /// `first` of the shard from an id on. After the last topic the checkpoint is complete.
+    /// Encodes the added topics within `budget`. If budget remains, returns the topic to
+    /// [add](Self::add) next. `first` must return the shard's lowest topic id at or above its
+    /// argument. The checkpoint is complete after the last topic.
     pub(crate) fn next_topic(
         &mut self,
         budget: &mut usize,
@@ -281,12 +299,14 @@ impl Checkpoint {
             self.charge.set(self.last_len);
             self.stage = Stage::Encoded(seq, Bytes::from(bytes));
         } else {
-            // The log continues without it, as when it cannot be written.
+            // The log continues without this checkpoint, as it does after a failed checkpoint
+            // write.
             self.end(Some(BROKEN_PENALTY));
         }
     }
 
-    /// The checkpoint to write now, and the last block that it covers, if blocks up to that one are `committed`.
+    /// Takes the encoded checkpoint for writing, with the last block that it covers, once that
+    /// block is `committed`.
     pub(super) fn take(&mut self, committed: u64) -> Option<(u64, Bytes)> {
         let Stage::Encoded(seq, bytes) = &mut self.stage else {
             return None;
@@ -296,7 +316,8 @@ impl Checkpoint {
         Some(due)
     }
 
-    /// The checkpoint was written, or could not be: then the next is tried when so many bytes more were logged.
+    /// Ends the checkpoint. After a failure, `penalty` is the number of additional log bytes to
+    /// wait for before the next attempt.
     pub(crate) fn end(&mut self, penalty: Option<u64>) {
         self.stage = Stage::Idle;
         self.charge.set(0);

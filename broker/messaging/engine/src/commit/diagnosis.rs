@@ -1,4 +1,4 @@
-//! Why the producers of a shard wait.
+//! Diagnoses why a shard's producers are waiting for its log.
 
 use super::{CommitLog, MAX_PENDING, Pending};
 use crate::admin::diagnosis::{Cause, Severity, Usage, Wait};
@@ -6,18 +6,19 @@ use crate::time::Now;
 
 /// Time that a publish waits for the log before the disk counts as slow, milliseconds.
 const SLOW_MS: u64 = 250;
-/// How many items of the queue are searched for the oldest publish.
+/// Maximum number of items in the commit queue that are searched for the oldest publish.
 const LOOKS: usize = 64;
 
 impl CommitLog {
-    /// Why the log cannot be written, if it cannot.
+    /// Returns the diagnosis for a log that cannot be written, or `None` if the log is writable.
     pub(crate) fn failure_wait(&self, now: Now) -> Option<Wait> {
         let (_, text) = self.refusal()?;
         let since = self.oldest_publish_ms().map_or(0, |ms| now.wall_ms_of(ms));
         Some(Wait::new(Cause::LogFailed(text), Severity::Stopped, since))
     }
 
-    /// Since when the log has kept a publish waiting, if that is long.
+    /// Returns a slow disk diagnosis if the oldest pending publish has waited at least `SLOW_MS`
+    /// for the log.
     pub(crate) fn slow_disk_wait(&self, now: Now) -> Option<Wait> {
         let came = self
             .oldest_publish_ms()
@@ -25,7 +26,8 @@ impl CommitLog {
         Some(Wait::since(Cause::SlowDisk, now.wall_ms_of(came), now))
     }
 
-    /// The usage of the fullest of the log's bounds: bytes, responses and extents.
+    /// Returns the usage of whichever log limit is closest to full: uncommitted bytes, pending
+    /// responses or in-memory index items.
     pub(crate) fn usage(&self) -> Usage {
         if self.index.is_full() {
             return Usage::messages(self.index.extents() as u64, self.index.max as u64);

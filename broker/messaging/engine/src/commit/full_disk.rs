@@ -1,14 +1,18 @@
-//! Whether the disk is full, as retention sees it.
+//! Tracks whether the disk is full, for the purposes of retention.
 //!
-//! A log notices a full disk only when it needs a segment, and the room may be taken by a shard that is no longer written
-//! to. So retention asks whether any shard is short of room.
+//! A log notices a full disk only when it needs a new segment, and the space may be occupied by a
+//! shard that is no longer written to. So retention treats the disk as full if any shard is short
+//! of space.
 
-/// How long readers have to catch up on a full disk, and the time between two retention checks there; milliseconds.
+/// The time that readers get to catch up on a full disk, and the interval of retention checks while
+/// it is full, in milliseconds.
 pub(crate) const PATIENCE_MS: u64 = 5000;
-/// How long purges go on ignoring readers, milliseconds. The first file that they free ends the shortage.
+/// How long purges keep ignoring readers after the disk was full, in milliseconds. Without this,
+/// the first freed file would end the shortage and stop the purges.
 const PURGE_MS: u64 = 600_000;
 
-/// See the module. Times are monotonic milliseconds.
+/// Tracks how long the disk has been full, which decides when retention ignores slow readers. Times
+/// are monotonic milliseconds.
 #[derive(Debug, Default)]
 pub(crate) struct FullDisk {
     since: Option<u64>,
@@ -17,7 +21,7 @@ pub(crate) struct FullDisk {
 }
 
 impl FullDisk {
-    /// Notes the present state. True if the disk has become full.
+    /// Records whether the disk is full now. Returns `true` if it has just become full.
     pub(crate) fn note(&mut self, is_full: bool, now_ms: u64) -> bool {
         let before = self.since;
         self.since = is_full.then(|| before.unwrap_or(now_ms));

@@ -9,11 +9,12 @@ use vela_log::wal::{Space, WalError};
 pub enum ShardHealth {
     /// The shard takes all writes.
     Writable,
-    /// The disk is nearly full: it refuses publishes and writes what frees room.
+    /// The disk is nearly full. The shard rejects publishes, and still accepts writes that free
+    /// space.
     ShortOfRoom,
-    /// Writes wait for room on the disk.
+    /// Writes are blocked until disk space is available.
     DiskFull,
-    /// Writes wait for open files or memory.
+    /// Writes are blocked until file descriptors or memory are available.
     Exhausted,
     /// The shard takes no writes until the broker is restarted.
     Failed,
@@ -28,29 +29,29 @@ impl ShardHealth {
     }
 }
 
-/// One shard of a core.
+/// The health and storage statistics of one shard.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardStats {
-    /// Its number in the data directory.
+    /// The shard's number, as used in the data directory.
     pub number: u32,
-    /// Whether it takes writes.
+    /// Whether the shard accepts writes.
     pub state: ShardHealth,
-    /// The size of its segments, bytes.
+    /// Total size of the shard's log segments, in bytes.
     pub segment_bytes: u64,
-    /// Its sorted entries.
+    /// Statistics of the shard's on-disk tables of older entries.
     pub tables: TableStats,
 }
 
-/// The sorted entries of a shard, and the work that is pending.
+/// Statistics of a shard's on-disk tables of older entries, and of the pending sort and merge work.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TableStats {
     /// The number of tables.
     pub tables: u64,
-    /// Bytes of their indexes and sorted files.
+    /// Total size of the tables' index files and sorted data files, in bytes.
     pub file_bytes: u64,
     /// Bytes of the log that will be sorted unless they are consumed first, and bytes that the running merge writes.
     pub pending_bytes: u64,
-    /// Extents of the index in memory.
+    /// Number of items (extents) in the in-memory entry index.
     pub index_extents: u64,
 }
 
@@ -72,7 +73,8 @@ impl CommitLog {
         }
     }
 
-    /// Why no compacted view can be written. A compaction frees room, so like a merge it may use the headroom.
+    /// Returns the reason why a compacted view cannot be written, if any. Compaction frees space,
+    /// so like a merge it may run when disk space is low.
     pub(crate) fn compaction_refusal(&self) -> Option<Refusal> {
         self.refusal()
             .filter(|_| self.is_stuck() || self.space != Space::Low)

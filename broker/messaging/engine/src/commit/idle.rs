@@ -1,5 +1,5 @@
-//! The idle topics of a shard, and the only ways into and out of them: each keeps the log, the checkpoint under way and the
-//! survey under way right.
+//! The unloaded (idle) topics of a shard. All loading and unloading goes through this module, which
+//! keeps the log, the running checkpoint and the running index scan (survey) consistent.
 
 use std::collections::VecDeque;
 
@@ -13,30 +13,34 @@ use vela_log::{Position, Record, TopicId, TopicState};
 
 use super::{Checkpointed, CommitLog};
 
-/// Reads of stored topics that a shard has under way. The others wait in order, each topic once.
+/// Maximum number of concurrent reads of topic state from catalog files per shard. Further topics
+/// are queued in order.
 const LOADS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Idle {
     pub(super) topics: IdleTopics,
-    /// Those that a survey has to visit: they had extents when it began, or were packed since.
+    /// The unloaded topics that an index scan (survey) must visit: they had in-memory index items
+    /// when the scan began, or were unloaded since.
     pub(super) to_survey: TopicIds,
-    /// Topics packed since the merger last heard of it.
+    /// Number of topics unloaded (packed) since the merger was last notified.
     newly_packed: usize,
-    /// Topics whose read waits or is under way.
+    /// Topics for which a read of the stored state is queued or in flight.
     requested: TopicIds,
     waiting: VecDeque<TopicId>,
     loads: usize,
-    /// Those among the `loads` that were read, and whose long states return to the log, one after the other.
+    /// Topics whose large state was read and is being appended to the log in parts, one topic at a
+    /// time. These still count in `loads`.
     returning: VecDeque<Loaded>,
-    /// Bytes of the first that the log has.
+    /// Number of state bytes of the first topic in `returning` that were already appended to the
+    /// log.
     pub(super) returned: usize,
 }
 
-/// What is to be done about a requested topic.
+/// The next action for a topic whose load was requested.
 pub(crate) enum NextLoad {
     Read(Load),
-    /// It was deleted while it waited.
+    /// The topic was deleted while its load was queued.
     Gone(TopicId),
 }
 
@@ -45,7 +49,8 @@ impl CommitLog {
         &self.idle.topics
     }
 
-    /// Takes over the idle topics of a start or of another core. The tables are set before.
+    /// Installs the unloaded topics recovered at startup or received from another core. The log's
+    /// tables must already be set.
     pub(crate) fn set_idle(&mut self, topics: IdleTopics) {
         let (known, stored) = (topics.stored(), self.log.tables().stored());
         if known != stored && !topics.is_adopting() {
@@ -58,25 +63,29 @@ impl CommitLog {
         std::mem::take(&mut self.idle.topics)
     }
 
-    /// Keeps room for a checkpoint of the packed topics. It follows a change of either.
+    /// Reserves memory for checkpointing the unloaded topics whose state is in memory. Call this
+    /// after those topics or the checkpoint change.
     pub(crate) fn reserve_checkpoint(&mut self, account: &Account) {
         self.checkpoint.reserve(&self.idle.topics, account);
     }
 
-    /// Stops the shard after a bug that could let it take entries for dead.
+    /// Stops the shard after an internal error that could cause live entries to be treated as
+    /// deletable.
     pub(crate) fn stop_for(&mut self, fault: &str) {
         broken!("shard {} stops: {fault}", self.number);
         self.failure = Some(WalError::Unavailable(fault.to_owned()));
     }
 
-    /// Makes a topic idle, unless it cannot be packed. If true, the caller drops its state in the same turn.
+    /// Unloads a topic by packing its state into a compact record. Returns `false` if the state
+    /// cannot be packed; otherwise the caller must drop the state in the same event loop iteration.
     pub(crate) fn pack(&mut self, state: &mut Checkpointed, since: u32) -> bool {
         if !self
             .log
             .format()
             .allows(vela_log::Feature::RedeliveryCounts)
         {
-            // A catalog would get a state that older brokers cannot read.
+            // Drop the redelivery counts, or a catalog file would contain state that older brokers
+            // cannot read.
             let cursors = state.change(&mut self.checkpoint).cursors.values_mut();
             cursors.for_each(|it| it.acks.forget_redeliveries());
         }
@@ -91,17 +100,20 @@ impl CommitLog {
         true
     }
 
-    /// The state of a packed topic, which the caller puts to use in the same turn. `None` if it is stored.
+    /// Removes an unloaded topic and returns its state, which the caller must load in the same
+    /// event loop iteration. Returns `None` if the state is only in a catalog file.
     pub(crate) fn unpack(&mut self, id: TopicId) -> Option<TopicState> {
         let state = self.idle.topics.get(id)?.state()?;
         let topic = self.idle.topics.remove(id)?;
         self.idle_totals.remove(&topic);
-        // A catalog may have been adopted whose records are not all taken in.
+        // A new catalog file may already hold this topic's state, although the topic's record has
+        // not been updated yet.
         self.put_back(&topic);
         Some(state)
     }
 
-    /// Has the log hold the state of a packed topic, if it has left that to a catalog.
+    /// Appends an unloaded topic's state to the log again, if the log currently relies on a catalog
+    /// file for that state.
     fn put_back(&mut self, packed: &IdleTopic) {
         let topic = packed.id();
         if self.log.supersede(topic)
@@ -111,7 +123,7 @@ impl CommitLog {
         }
     }
 
-    /// Deletes an idle topic without reading it.
+    /// Deletes an unloaded (idle) topic without reading its state.
     pub(crate) fn delete_idle(&mut self, topic: TopicId) {
         if let Some(record) = self.idle.topics.remove(topic) {
             self.idle_totals.remove(&record);
@@ -120,14 +132,15 @@ impl CommitLog {
         }
     }
 
-    /// Has a stored topic read, unless that is under way. It is packed afterwards.
+    /// Requests a read of a topic's state from its catalog file, unless a read is already pending.
+    /// Afterwards the state is packed in memory.
     pub(crate) fn request_load(&mut self, id: TopicId) {
         if self.idle.requested.insert(id) {
             self.idle.waiting.push_back(id);
         }
     }
 
-    /// Whether topics were packed or requested.
+    /// Returns whether any topics were newly unloaded, or are queued for loading.
     #[inline]
     pub(crate) fn has_idle_news(&self) -> bool {
         self.idle.newly_packed > 0 || !self.idle.waiting.is_empty()
@@ -148,8 +161,9 @@ impl CommitLog {
         Some(NextLoad::Read(load))
     }
 
-    /// Takes the outcome of a read. `None` if it is repeated, because a merge has moved the state meanwhile, or if
-    /// [`Self::return_part`] continues.
+    /// Handles the result of reading a topic's state. Returns `None` if the load is not finished:
+    /// either the read is retried because a merge moved the state, or [`Self::return_part`]
+    /// continues it.
     pub(crate) fn loaded(
         &mut self,
         load: &Load,
@@ -182,7 +196,8 @@ impl CommitLog {
         Some(Ok(()))
     }
 
-    /// Makes a stored topic a packed one, unless it was deleted. `state` is what the log still lacks of it.
+    /// Finishes loading a topic's state from a catalog into memory, unless the topic was deleted.
+    /// `state` is the part not yet appended to the log.
     fn end_load(&mut self, packed: IdleTopic, state: &[u8]) {
         let topic = packed.id();
         if self.log.supersede(topic) {
@@ -191,13 +206,15 @@ impl CommitLog {
         }
     }
 
-    /// At once, if a state is returning to the log.
+    /// Returns an immediate wakeup time while a large topic state is being appended to the log in
+    /// parts.
     #[inline]
     pub(crate) fn next_part_at(&self) -> Option<u64> {
         (!self.idle.returning.is_empty()).then_some(0)
     }
 
-    /// Appends the next part of a long state. After the last one, returns the topic whose load has ended.
+    /// Appends the next part of a large topic state to the log. After the last part, returns the
+    /// topic whose load has finished.
     #[inline]
     pub(crate) fn return_part(&mut self) -> Option<TopicId> {
         let first = self.idle.returning.front()?;
@@ -215,19 +232,21 @@ impl CommitLog {
         Some(topic)
     }
 
-    /// Takes in the large topics among those of a catalog that was just adopted: [`Self::unpack`] could not put them back.
+    /// Immediately marks the large topics of a newly adopted catalog as stored, because
+    /// [`Self::unpack`] could not append their state to the log again.
     pub(super) fn take_in_large(&mut self, live: &TopicIds) {
         for id in self.idle.topics.large() & live {
             self.change_record(id, |topics| topics.take_in(id));
         }
     }
 
-    /// [`IdleTopics::sort_through`].
+    /// Applies a finished sort to an unloaded topic's record. See [`IdleTopics::sort_through`].
     pub(crate) fn sort_idle(&mut self, id: TopicId, through: Position, sort: u64) -> usize {
         self.change_record(id, |topics| topics.sort_through(id, through, sort))
     }
 
-    /// Replaces the record of a topic, also in the sums.
+    /// Applies `change` to an unloaded topic's record, and updates the aggregated metrics of
+    /// unloaded topics.
     fn change_record<R>(&mut self, id: TopicId, change: impl FnOnce(&mut IdleTopics) -> R) -> R {
         let before = self.idle.topics.get(id).cloned();
         let result = change(&mut self.idle.topics);
@@ -238,13 +257,14 @@ impl CommitLog {
         result
     }
 
-    /// [`IdleTopics::take_in_next`].
+    /// Marks the next topic of a newly adopted catalog as stored. See [`IdleTopics::take_in_next`].
     pub(crate) fn take_in_stored(&mut self) -> bool {
         let next = self.idle.topics.next_arriving();
         next.is_some_and(|id| self.change_record(id, IdleTopics::take_in_next))
     }
 
-    /// The lowest id from `from` on that the survey has to visit if the topic is idle.
+    /// Returns the lowest id at or above `from` that the index scan (survey) must visit if that
+    /// topic is unloaded.
     pub(crate) fn first_to_survey(&self, from: TopicId) -> Option<TopicId> {
         self.idle.to_survey.range(from..).next()
     }

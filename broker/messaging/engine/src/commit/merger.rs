@@ -1,7 +1,8 @@
-//! When a shard sorts its log, merges its tables, and deletes the files that nothing needs.
+//! Decides when a shard sorts its log into tables, merges tables, and deletes unneeded files.
 //!
-//! Every decision follows a [`Survey`]. The outcome of a job is taken in between two surveys, so a survey sees one state
-//! of the tables. What a survey then leads to is in [`decisions`].
+//! Every decision is based on a [`Survey`], a scan of the shard's in-memory index. Job results are
+//! applied only between two surveys, so each survey sees a consistent set of tables. The actions
+//! that follow a survey are in [`decisions`].
 
 mod catalogs;
 mod decisions;
@@ -27,29 +28,30 @@ use crate::context::Context;
 use crate::settings::Settings;
 use crate::time::Now;
 
-/// Until a job that has failed is tried again, milliseconds.
+/// Delay before a failed sort or merge is retried, in milliseconds.
 const RETRY_MS: u64 = 5000;
-/// Until a file with damage is tried again, milliseconds.
+/// Delay before a damaged file is tried again, in milliseconds.
 const STUCK_MS: u64 = 3_600_000;
-/// Blocks that the first sort after a start takes at most.
+/// Maximum number of log blocks covered by the first sort after startup.
 const FIRST_WINDOW: u64 = 4096;
-/// Jobs in a row that meet an error of the disk, after which the next treats an unreadable sector as damage.
+/// Number of consecutive jobs that fail with a disk error, after which the next job treats an
+/// unreadable sector as damage.
 const ERRORS_MAX: u32 = 12;
-/// Tables at which sorts wait for the merge that is under way.
+/// Number of tables at which new sorts wait for the running merge to finish.
 const TABLES_MAX: usize = 1024;
 
-/// The place of a sort, or of any other job. A shard has one of each.
+/// The state of one background job. A shard has one slot for sorts, and one for all other jobs.
 #[derive(Debug, Default)]
 struct Slot {
     limits: JobLimits,
     is_running: bool,
-    /// The job has ended, and waits for the end of a survey.
+    /// The result of a finished job, kept until the running index scan (survey) ends.
     outcome: Option<Result<Report, WalError>>,
-    /// After a failure: when the next job may begin.
+    /// After a failure, the earliest time at which the next job may start.
     retry_at: Option<u64>,
     /// The last job has failed, and that was logged.
     has_failed: bool,
-    /// Jobs in a row that have met an error of the disk.
+    /// Number of consecutive jobs that failed with a disk error.
     errors: u32,
 }
 
@@ -58,7 +60,7 @@ impl Slot {
         !self.is_running && self.retry_at.is_none()
     }
 
-    /// The report of a job that has ended well. A failure is logged, and puts off the next job.
+    /// Takes the report of a successful job. A failure is logged instead, and delays the next job.
     fn take(&mut self, shard: u32, cx: &mut Context, now: Now) -> Option<Report> {
         let outcome = self.outcome.take()?;
         self.is_running = false;
@@ -78,67 +80,79 @@ impl Slot {
     }
 }
 
-/// Sorting and merging of one shard. Times are monotonic. It moves with its shard, and so do the jobs under way.
+/// Schedules the sort and merge jobs of one shard. Moves between cores with the shard, including
+/// running jobs. Times are monotonic.
 #[derive(Debug, Default)]
 pub(crate) struct Merger {
-    /// Closed segments that a checkpoint covers: only their entries are still needed.
+    /// Closed log segments that a checkpoint covers. Only the message entries in these segments are
+    /// still needed.
     segments: Vec<Segment>,
-    /// Bytes of the other segments when that checkpoint was done.
+    /// Total bytes of the segments not covered by the last checkpoint, when it completed.
     uncovered: u64,
-    /// The last block that it covers.
+    /// The last block covered by the last checkpoint.
     checkpointed: u64,
     retired: Retired,
-    /// The survey under way.
+    /// The running scan of the shard's in-memory index.
     pub(crate) survey: Option<Survey>,
     wants_survey: bool,
-    /// The next survey also looks for room to free in the tables.
+    /// Whether the next index scan (survey) also looks for reclaimable space in the tables.
     seeks_waste: bool,
     step_at: Option<u64>,
     check_at: Option<u64>,
-    /// The last committed block at each of the last three checks, oldest first. Blocks up to the first are *aged*: most
-    /// entries of younger ones are consumed without being sorted.
+    /// The last committed block at each of the last three periodic checks, oldest first. Blocks up
+    /// to the first value are *aged*, meaning old enough to sort. Most entries of younger blocks
+    /// are consumed before they need sorting.
     checks: [u64; 3],
 
     intake: intake::Intake,
     sort: Slot,
     small_sorts: small_sorts::SmallSorts,
-    /// The blocks of the sort under way, and the oldest block of the extents that it was not given.
+    /// The block range of the running sort, and the oldest block with index items (extents) that
+    /// the sort does not include.
     sorting: Option<(RangeInclusive<u64>, u64)>,
-    /// The topics that have not taken in the last sort yet, and the number of that sort.
+    /// The topics to which the last sort's result has not been applied yet, and the number of that
+    /// sort.
     unapplied: (VecDeque<(TopicId, Position)>, u64),
-    /// Where the last sort has ended.
+    /// The log position at which the last sort ended.
     resume: BlockPlace,
-    /// No earlier block has an extent.
+    /// The oldest block that the in-memory index may still refer to.
     oldest: u64,
-    /// A sort takes extents from at most so many blocks after that one; 0 until the first.
+    /// Maximum number of blocks, starting at `oldest`, that one sort covers; 0 before the first
+    /// sort.
     window: u64,
-    /// Sorts continue until they have passed this block, and whether that is to free room.
+    /// The block up to which the log must be sorted, and whether the purpose is to free disk space.
     goal: (u64, bool),
-    /// On a full disk: the segments before that block which are too much alive to be copied.
+    /// On a full disk, the segments before the `goal` block that have too much live data to be
+    /// copied.
     dense: Vec<u64>,
-    /// Consumed entries take more than a segment, so the next sort trims them.
+    /// Whether consumed entries occupy more than one segment, in which case the next sort trims
+    /// them.
     has_much_consumed: bool,
-    /// The fewest extents that the index has had since sorting last could not work.
+    /// The lowest size of the in-memory index, in extents, since sorting was last unavailable.
     floor: usize,
 
     merge: Slot,
-    /// A merge has failed, perhaps for lack of room. Those that free room go first, until none is left.
+    /// Set after a merge failed, possibly for lack of disk space. Merges that free space then take
+    /// priority until none is left.
     frees_first: bool,
     catalogs: catalogs::Catalogs,
-    /// For the count under way: by how many bytes the tables claimed more to be live than the topics had.
+    /// While a job recounts the tables' live bytes: the amount by which the tables' recorded live
+    /// bytes exceeded the topics' own total.
     counting: Option<i64>,
-    /// The part of that difference which the last count has left: estimated sizes, and tables that cannot be read.
+    /// The difference in live bytes that remained after the last recount, caused by size estimates
+    /// and unreadable tables.
     explained: i64,
-    /// Files with damage, and when they are tried again.
+    /// Damaged files, each with the time at which it is tried again.
     stuck: BTreeMap<FileId, u64>,
-    /// Bytes that wait for a sort, and that the merge under way writes.
+    /// The bytes waiting to be sorted, and the bytes that the running merge writes.
     pending: (u64, u64),
     /// The broker is stopping.
     stopped: bool,
 }
 
 impl Merger {
-    /// For a shard whose index has so many extents, as after a start.
+    /// Creates the merger for a shard whose in-memory index has `extents` items, for example after
+    /// startup.
     pub(crate) fn new(extents: usize) -> Self {
         Self {
             floor: extents,
@@ -156,7 +170,8 @@ impl Merger {
         times.into_iter().flatten().min().filter(|_| !self.stopped)
     }
 
-    /// Nothing more begins, so that the log comes to rest. The next start deletes what a job under way writes.
+    /// Stops starting new jobs, so that the log can become idle. The output of a running job is
+    /// deleted at the next startup.
     pub(crate) fn stop(&mut self, commits: &mut CommitLog) {
         (self.stopped, self.survey) = (true, None);
         commits.index.lift_bound();
@@ -166,7 +181,7 @@ impl Merger {
         self.stopped
     }
 
-    /// Plans a check after a change. An idle shard has no timer.
+    /// Schedules the periodic check after a change. A shard without activity has no timer.
     #[inline]
     pub(crate) fn plan_check(&mut self, settings: &Settings, now: Now) {
         if self.check_at.is_none() {
@@ -174,7 +189,7 @@ impl Merger {
         }
     }
 
-    /// Whether the index is so large that a sort has to begin now.
+    /// Returns whether the in-memory index is so large that a sort must start now.
     #[inline]
     pub(crate) fn must_sort(&self, commits: &CommitLog, settings: &Settings) -> bool {
         is_pressed(commits)
@@ -189,17 +204,19 @@ impl Merger {
         self.sort.is_free() && settings.segment_cleaning_bytes_per_second > 0 && !is_crowded
     }
 
-    /// The shard leaves its core. A survey begins anew on the next one, which counts the extents by itself.
+    /// Cancels the index scan (survey) because the shard is leaving this core. The next core
+    /// restarts the scan and recounts the index size.
     pub(crate) fn interrupt_survey(&mut self, now: Now) {
         (self.survey, self.wants_survey, self.step_at) = (None, true, Some(now.ms));
     }
 
-    /// Has a survey made.
+    /// Requests a scan of the in-memory index (survey).
     pub(crate) fn request_survey(&mut self) {
         self.wants_survey = true;
     }
 
-    /// A checkpoint up to block `seq` is safe, and the log has these segments. Returns the sorted files to delete.
+    /// Handles a durable checkpoint up to block `seq`, given the log's current `segments`. Returns
+    /// the table files that can now be deleted.
     pub(crate) fn covered(&mut self, seq: u64, segments: &[Segment]) -> Vec<FileId> {
         let (covered, others): (Vec<_>, Vec<_>) = segments
             .iter()
@@ -211,14 +228,16 @@ impl Merger {
         self.retired.covered(seq)
     }
 
-    /// The room on the disk has changed: other files may be worth emptying now, and a job that failed may succeed.
+    /// Handles a change in free disk space: other files may now be worth rewriting, and a failed
+    /// job may succeed.
     pub(crate) fn space_changed(&mut self) {
         (self.wants_survey, self.seeks_waste) = (true, true);
         (self.sort.retry_at, self.merge.retry_at) = (None, None);
     }
 
-    /// The log wants the blocks up to this one sorted now. Their segments can leave only after checkpoints: one that covers
-    /// them, and one that has their table.
+    /// Requests that the blocks up to `seq` be sorted now, for offloading. Their segments can leave
+    /// the disk only after two checkpoints: one that covers the blocks, and one that includes their
+    /// table.
     pub(crate) fn hurry(&mut self, commits: &mut CommitLog, seq: u64) {
         commits.offload.hurried = commits.offload.hurried.max(seq);
         if self.checkpointed < seq || self.retired.has_blocks() {
@@ -227,7 +246,7 @@ impl Merger {
         self.wants_survey = true;
     }
 
-    /// Has a survey made in the next turn.
+    /// Schedules an index scan (survey) for the next event loop iteration.
     pub(crate) fn survey_soon(&mut self, now: Now) {
         (self.wants_survey, self.step_at) = (true, Some(now.ms));
     }
@@ -237,7 +256,8 @@ impl Merger {
         commits.offload.hurried >= self.oldest.max(1)
     }
 
-    /// A sort, or else a merge or a count, has ended.
+    /// Records the result of a finished job: a sort if `is_sort`, otherwise a merge or a recount of
+    /// live bytes.
     pub(crate) fn job_ended(&mut self, is_sort: bool, outcome: Result<Report, WalError>) {
         let slot = if is_sort {
             &mut self.sort
@@ -251,7 +271,8 @@ impl Merger {
         slot.outcome = Some(outcome);
     }
 
-    /// Runs the timers that are due. The periodic check may request a checkpoint, since files are deleted only after one.
+    /// Runs the timers that are due. The periodic check may request a checkpoint, because files can
+    /// be deleted only after a checkpoint.
     pub(crate) fn check(&mut self, commits: &mut CommitLog, settings: &Settings, now: Now) {
         for slot in [&mut self.sort, &mut self.merge] {
             if slot.retry_at.take_if(|at| *at <= now.ms).is_some() {
@@ -278,7 +299,7 @@ impl Merger {
         }
     }
 
-    /// The topics that the merge which has just ended has removed entries of.
+    /// Returns the topics from which the just-finished merge removed acknowledged entries.
     pub(crate) fn purged(&self) -> &[TopicId] {
         match &self.merge.outcome {
             Some(Ok(report)) => &report.purged,
@@ -286,7 +307,7 @@ impl Merger {
         }
     }
 
-    /// Throws away the table of that merge.
+    /// Discards the output table of the just-finished merge, and pauses purging.
     pub(crate) fn discard_merge(&mut self, commits: &mut CommitLog, now: Now) {
         if let Some(Ok(report)) = &mut self.merge.outcome {
             for table in report.changes.drain(..).filter_map(|change| change.added) {
@@ -299,7 +320,8 @@ impl Merger {
         }
     }
 
-    /// Appends the changes of the jobs that have ended, unless a survey is under way.
+    /// Appends the table changes of finished jobs to the log, unless an index scan (survey) is
+    /// running.
     pub(crate) fn take_outcomes(&mut self, commits: &mut CommitLog, cx: &mut Context, now: Now) {
         if self.survey.is_some() || commits.is_stuck() {
             return;
@@ -326,7 +348,8 @@ impl Merger {
             Err(WalError::Corrupt { .. } | WalError::Unavailable(_))
         ) && !self.merge.has_failed
         {
-            // A count finds out whether an index is to blame.
+            // Force a recount of live bytes, which reveals whether a damaged table index caused the
+            // failure.
             (self.explained, self.seeks_waste) = (i64::MIN / 2, true);
         }
         self.pending.1 = 0;
@@ -388,7 +411,8 @@ impl Merger {
         for table in removed {
             let sources = table.sources.iter().map(|it| (it.file, it.bytes));
             for (file, bytes) in sources.chain([(FileId::index(table.id), table.index_bytes())]) {
-                // Only a segment can be a source of another table too, and a survey looks into that.
+                // Only a log segment can also be used by another table, and the index scan checks
+                // that before deleting the segment.
                 if !stays(file) {
                     self.retired.add_file(commits.last_seq, file, bytes);
                 }
@@ -400,7 +424,8 @@ impl Merger {
         }
     }
 
-    /// The next topic that has to take in the last sort: its last sorted entry, and the number of the sort.
+    /// Returns the next topic to which the last sort must be applied, with the topic's last sorted
+    /// entry and the sort's number.
     pub(crate) fn next_unapplied(&mut self) -> Option<(TopicId, Position, u64)> {
         let (topics, sort) = &mut self.unapplied;
         let Some((topic, through)) = topics.pop_front() else {
@@ -410,13 +435,15 @@ impl Merger {
         Some((topic, through, *sort))
     }
 
-    /// Whether the topics lag behind the log, so that no checkpoint may begin.
+    /// Returns whether the last sort is still being applied to topics. No checkpoint may begin
+    /// until then.
     #[inline]
     pub(crate) fn is_applying(&self) -> bool {
         !self.unapplied.0.is_empty()
     }
 
-    /// Begins a survey if one is due and no outcome waits. True if one is under way then.
+    /// Starts an index scan (survey) if one is due and no job result is waiting. Returns whether a
+    /// scan is now running.
     pub(crate) fn begin_survey(&mut self, commits: &mut CommitLog, settings: &Settings) -> bool {
         let waits = self.has_outcome() && !commits.is_stuck();
         if self.survey.is_some() || waits || !std::mem::take(&mut self.wants_survey) {
@@ -469,7 +496,8 @@ impl Merger {
         self.sort.outcome.is_some() || self.merge.outcome.is_some()
     }
 
-    /// Ends a step: sets the timer for the next one, the pace of the jobs, and the size at which the index is full.
+    /// Finishes a merger step: sets the timer for the next step, the jobs' rate limits, and the
+    /// size limit of the in-memory index.
     pub(crate) fn end_step(&mut self, commits: &mut CommitLog, settings: &Settings, now: Now) {
         let outlines = commits.log.keep_outlines_from(self.oldest) as u64;
         let bytes = commits.index.bytes()
@@ -488,7 +516,7 @@ impl Merger {
             () if has_outcome || self.wants_survey => Some(now.ms),
             () => None,
         };
-        // A job that others wait for is not held to the rate.
+        // A job that blocks other work is exempt from the rate limit.
         let rate = settings.segment_cleaning_bytes_per_second;
         let rate = (self.intake).job_rate(rate, commits.log.sealed_bytes(), now.ms);
         let tables = commits.log.tables().all().iter().rev();
@@ -500,7 +528,8 @@ impl Merger {
             let rate = if is_urgent { 0 } else { rate };
             slot.limits.rate.store(rate, Ordering::Relaxed);
         }
-        // Publishes wait only for sorts that succeed, and never for more than they have added themselves.
+        // Throttle publishes only while sorts are succeeding, and only for the index growth that
+        // the publishes caused themselves.
         let (extents, limit) = (commits.index.extents(), commits.log.config().extents);
         let works =
             rate > 0 && !self.sort.has_failed && !commits.is_stuck() && !commits.is_short_of_room();
@@ -510,7 +539,7 @@ impl Merger {
             extents
         };
         commits.index.max = match works {
-            // The log lifts this hold by itself if offloading stands still.
+            // The log ends this throttling automatically if offloading makes no progress.
             true if commits.offload.holds() => 0,
             true => limit.max(self.floor + limit / 2),
             false => usize::MAX,
@@ -535,14 +564,15 @@ impl Merger {
     }
 }
 
-/// Whether the index in memory is so large that its oldest part is sorted whatever its age. On a full disk it does not
-/// grow, and there is no room to sort it.
+/// Returns whether the in-memory index is so large that its oldest part must be sorted regardless
+/// of age. Always false on a full disk, where the index does not grow and there is no space to
+/// sort.
 #[inline]
 fn is_pressed(commits: &CommitLog) -> bool {
     commits.index.extents() >= commits.log.config().extents / 2 && !commits.is_short_of_room()
 }
 
-/// Bytes that the tables take to be live.
+/// Returns the total live bytes as recorded in the shard's tables.
 fn claimed(commits: &CommitLog) -> i64 {
     let tables = commits.log.tables().all().iter();
     tables.map(|table| table.live()).sum::<u64>().cast_signed()

@@ -41,30 +41,30 @@ use vela_log::transactions::{Change, TxnId};
 use vela_log::wal::{Offloadable, Space, WalError};
 use vela_log::{AckedId, CursorId, Extent, Position, Record, ShardLog, TopicId, TopicState};
 
-/// Ids and ack set words in one Acked record, about. That is far below the largest record.
+/// Approximate maximum number of message ids and ack set words in one `Acked` log record. This is far below the record size limit.
 const IDS_PER_RECORD: usize = 4096;
-/// Responses that may wait for the disk in one shard. Beyond that, sessions that add more are held.
+/// Maximum number of responses waiting for a commit in one shard. Beyond that, connections that add more are throttled.
 pub(crate) const MAX_PENDING: usize = 65_536;
-/// The error text when a shard has failed for good.
+/// The error message for a shard that has failed permanently.
 pub(crate) const BROKEN: &str = "the log cannot be written; the broker's own log names the cause";
 const DISK_FULL: &str =
     "the disk of the data directory is full; free space, or delete what is no longer needed";
-/// Log bytes between checkpoints while the disk is short of room, at least: half of a short segment.
+/// Minimum number of log bytes between checkpoints while disk space is low: half of a short segment.
 const SHORT_INTERVAL: u64 = 1 << 20;
 
-/// What follows when a part of the log is committed.
+/// An action that is deferred until the preceding log records are committed.
 #[derive(Debug)]
 pub(crate) enum Pending {
-    /// SENDs of one producer get their receipts.
+    /// Send receipts for consecutive SENDs of one producer.
     Receipts {
         topic: TopicKey,
         producer: ProducerKey,
         client: ClientRef,
         run: Vec<Receipt>,
-        /// When the first of them arrived, monotonic milliseconds.
+        /// Arrival time of the first SEND, in monotonic milliseconds.
         arrived_ms: u64,
     },
-    /// A SEND that was refused gets its error in its turn.
+    /// Send the error for a rejected SEND, in order with the producer's receipts.
     Refused {
         send: SendId,
         topic: TopicKey,
@@ -73,18 +73,18 @@ pub(crate) enum Pending {
     },
     /// An answer to the admin API that belongs to no single topic.
     Admin(admin::Responder, Box<admin::Answer>),
-    /// The definition with this id can be stored: its name is free in the log.
+    /// Store the partitioned or scalable topic definition with this id, now that the log confirms its name is unused.
     Definition(u64),
     /// Any other response.
     Response(TopicKey, Response),
-    /// These segments can be deleted: the records that freed them come before this.
+    /// Delete these segments, now that the records which freed them are committed.
     Drop { segments: Vec<u64> },
-    /// These files can be offloaded, for the same reason.
+    /// Offload these files, now that the records which made them eligible are committed.
     Offloadable(Box<Offloadable>),
 }
 
 impl Pending {
-    /// The number of responses in it.
+    /// Returns the number of responses that this queue item stands for.
     fn answers(&self) -> usize {
         match self {
             Pending::Receipts { run, .. } => run.len(),
@@ -98,34 +98,34 @@ impl Pending {
     }
 }
 
-/// A response that is sent when the log has committed what it reports.
+/// A response that is sent once the change it reports is committed to the log.
 #[derive(Debug)]
 pub(crate) enum Response {
-    /// To PRODUCER, SUBSCRIBE and their ends.
+    /// The response to PRODUCER, SUBSCRIBE, or the closing of a producer or consumer.
     Client {
         client: ClientRef,
         event: ClientEvent,
     },
-    /// To an ACK that wants one.
+    /// The response to an ACK that requested a receipt.
     Acked {
         client: ClientRef,
         request_id: u64,
         error: Option<Refusal>,
     },
-    /// To SEEK and UNSUBSCRIBE.
+    /// The response to SEEK or UNSUBSCRIBE.
     Done { client: ClientRef, request_id: u64 },
-    /// To the termination of a topic, with its last position.
+    /// The response to a topic termination, with the topic's last position.
     Terminated {
         at: Position,
         responder: admin::Responder,
     },
-    /// No response: the decision about a transaction may be told to its topics.
+    /// Internal event: the transaction's decision is committed, so the participating topics may be notified.
     Decided(TxnId),
-    /// No response: a marker that the broker has written may be read.
+    /// Internal event: a marker written by the broker is committed and may be read.
     Marker(Position),
-    /// No response: the metadata store may be told whether a subscription has drained a segment.
+    /// Internal event: the metadata store may now record whether a subscription has drained a scalable topic's segment.
     Mark(crate::keys::SubscriptionKey, bool),
-    /// To the admin API.
+    /// The response to an admin request.
     Admin {
         responder: admin::Responder,
         answer: admin::Answer,
@@ -133,7 +133,7 @@ pub(crate) enum Response {
 }
 
 impl Response {
-    /// The session that waits for it, if one does.
+    /// Returns the session that is waiting for this response, if any.
     pub(crate) fn session(&self) -> Option<SessionRef> {
         match self {
             Response::Client { client, .. }
@@ -148,15 +148,15 @@ impl Response {
     }
 }
 
-/// The number of extents that the topics of a shard have in memory. Trims show only after the next survey.
+/// The size of a shard's in-memory entry index, in items (extents). Trimmed items are subtracted only after the next index scan.
 #[derive(Debug)]
 pub(crate) struct IndexLoad {
-    /// Extents ever added.
+    /// Total number of index items (extents) ever added.
     pub(crate) added: usize,
     removed: usize,
-    /// At this number sessions are held until a sort has ended.
+    /// The index size at which publishing connections are throttled until a sort finishes.
     max: usize,
-    /// As of the last step of the merger.
+    /// The index's memory charge, as of the merger's last step.
     charge: Charge,
 }
 
@@ -180,12 +180,12 @@ impl IndexLoad {
         self.extents() >= self.max
     }
 
-    /// Its memory, with the spare room of its queues.
+    /// Returns the index's memory use in bytes, including the spare capacity of its queues.
     fn bytes(&self) -> u64 {
         (self.extents() * size_of::<Extent>() * 3 / 2) as u64
     }
 
-    /// No sort is to be expected, so nothing waits for one.
+    /// Removes the size limit, because no further sort will run to shrink the index.
     pub(crate) fn lift_bound(&mut self) {
         self.max = usize::MAX;
     }
@@ -194,35 +194,36 @@ impl IndexLoad {
         self.removed += extents.min(self.extents());
     }
 
-    /// A survey has counted so many extents. It began when [`Self::added`] was `added`, and may have seen later ones.
+    /// Corrects the index size with an index scan's count of `extents`. `added` is the value of [`Self::added`] when the scan began; the
+    /// scan may also have seen later items.
     fn counted(&mut self, extents: usize, added: usize) {
         self.removed = self.removed.max(added.saturating_sub(extents));
     }
 }
 
-/// A shard's log and its queue. The bound on uncommitted bytes and [`MAX_PENDING`] bound the queue.
+/// A shard's log, and the queue of responses waiting for a commit. The limit on uncommitted bytes and [`MAX_PENDING`] bound the queue.
 pub(crate) struct CommitLog {
     /// The shard's number.
     pub(crate) number: u32,
     pub(crate) log: ShardLog,
-    /// Uncommitted bytes at which sessions are held.
+    /// The number of uncommitted bytes at which publishing connections are throttled.
     budget: usize,
     pending: VecDeque<(u64, Pending)>,
-    /// The responses in the queue.
+    /// Number of responses in the `pending` queue.
     answers: usize,
-    /// The block of the newest record.
+    /// The sequence number of the block that contains the newest record.
     last_seq: u64,
     held: BTreeSet<SessionRef>,
     failure: Option<WalError>,
-    /// The last block in flight at the failure. A failure that heals is over when that block is committed.
+    /// The last block in flight when the log failed. A transient failure is over once that block is committed.
     failed_at: u64,
     pub(crate) next_topic: TopicId,
-    /// Topics of the log that clients cannot name: compacted views, and topics whose stored name is invalid.
+    /// Topics in the log that clients cannot address: the storage of compacted views, and topics whose stored name is invalid.
     pub(crate) companions: BTreeMap<TopicId, Checkpointed>,
     idle: Idle,
     pub(crate) idle_totals: IdleTotals,
     pub(crate) checkpoint: Checkpoint,
-    /// The room on the disk.
+    /// How much free space the disk has.
     pub(crate) space: Space,
     pub(crate) disk: full_disk::FullDisk,
     pub(crate) index: IndexLoad,
@@ -233,15 +234,16 @@ pub(crate) struct CommitLog {
     pub(crate) catch_up: CatchUp,
     /// Topics that wait for a block to be read from the disk.
     pub(crate) readers: BTreeSet<TopicKey>,
-    /// Until then, topics without cursors keep their ledgers for the readers that a move has closed; monotonic ms.
+    /// Deadline (monotonic milliseconds) until which topics without cursors keep their ledgers, so that readers disconnected by a shard
+    /// move can reconnect.
     pub(crate) readers_expected_until: u64,
 }
 
-/// What is left in the queue of a log that has failed for good.
+/// The responses and throttled sessions left over when a log fails permanently.
 pub(crate) struct Drained {
-    /// The responses that waited, in order.
+    /// The responses that were waiting for a commit, in order.
     pub(crate) pending: Vec<Pending>,
-    /// The sessions that the log held.
+    /// The sessions that were throttled because the log was full.
     pub(crate) held: BTreeSet<SessionRef>,
 }
 
@@ -279,18 +281,17 @@ impl CommitLog {
         }
     }
 
-    /// Has the index and the checkpoints charged to the broker's account.
+    /// Charges the memory of the in-memory index and of checkpoints to the broker's memory account.
     pub(crate) fn charge_to(&mut self, account: &Account) {
         self.checkpoint.charge = account.charge(Kind::Checkpoints, Owner::BROKER, 0);
         self.index.charge = account.charge(Kind::Index, Owner::BROKER, self.index.bytes());
         self.reserve_checkpoint(account);
     }
 
-    /// Appends a record. If the log refuses it, that is a bug and stops the shard, so that no later response reports it
-    /// as stored.
+    /// Appends a record to the log. A rejected record is a bug and stops the shard, so that no later response reports the record as stored.
     pub(crate) fn append(&mut self, record: &Record<'_>) {
         if self.is_broken() {
-            // The record would only take memory, and at the bound hold consumers that acknowledge for good.
+            // The record would never be written. It would only use memory, and at the limit throttle acknowledging consumers forever.
             return;
         }
         if let Record::CursorCreated {
@@ -304,7 +305,7 @@ impl CommitLog {
         }
         match self.log.append(record) {
             Ok(appended) => self.last_seq = appended.seq,
-            // Names and lists are bounded by the frame they came in, which is what the log's limit is made for.
+            // This cannot happen: names and lists are bounded by the size of their frame, and the log's record limit allows for that.
             Err(error) => {
                 broken!("shard {} refuses a record: {error}", self.number);
                 self.failure = Some(WalError::Unavailable(error.to_string()));
@@ -312,9 +313,9 @@ impl CommitLog {
         }
     }
 
-    /// Sets a named value of a topic, in the log and in its state; an empty one removes it.
+    /// Sets a topic property in the log and in the topic's state. An empty value removes the property.
     pub(crate) fn set_property(&mut self, state: &mut TopicState, key: &str, value: &[u8]) {
-        /// The beginnings of the names of properties that formats before 11 do without.
+        /// Key prefixes of optional properties that are not stored in storage formats before version 11.
         const HINTS: [&str; 8] = [
             "chunk/",
             "last-delayed/",
@@ -335,7 +336,7 @@ impl CommitLog {
         state.set_property(key, value);
     }
 
-    /// Changes the transactions of a topic, in the log and in its state.
+    /// Applies a change to a topic's transaction state, and appends the change to the log.
     pub(crate) fn change_transactions(&mut self, state: &mut TopicState, change: &Change) {
         let mut bytes = Vec::with_capacity(64);
         change.encode(&mut bytes);
@@ -346,7 +347,7 @@ impl CommitLog {
         state.change_transactions(change);
     }
 
-    /// Appends acknowledged ids, in records that stay small whatever one ACK brings.
+    /// Appends acknowledged message ids to the log, split into small records regardless of the size of the ACK command.
     pub(crate) fn append_acks(&mut self, topic: TopicId, cursor: CursorId, ids: &[AckedId<'_>]) {
         let mut rest = ids;
         while !rest.is_empty() {
@@ -366,7 +367,7 @@ impl CommitLog {
         }
     }
 
-    /// Queues the receipt of a SEND that is in block `seq`. It also waits for the properties that were logged after its entry.
+    /// Queues the receipt of a SEND whose entry is in block `seq`. The receipt also waits for any properties logged after the entry.
     pub(crate) fn push_receipt(
         &mut self,
         seq: u64,
@@ -409,13 +410,13 @@ impl CommitLog {
         ));
     }
 
-    /// Queues the confirmation of a marker that is in block `seq`, the newest.
+    /// Queues the confirmation of a marker in block `seq`, which must be the newest block.
     pub(crate) fn push_marker(&mut self, seq: u64, topic: TopicKey, position: Position) {
         self.last_seq = seq;
         self.push_after(Pending::Response(topic, Response::Marker(position)));
     }
 
-    /// Queues something for when everything appended so far is committed.
+    /// Queues an action to run once all records appended so far are committed.
     pub(crate) fn push_after(&mut self, pending: Pending) {
         self.answers += 1;
         self.pending.push_back((self.last_seq, pending));
@@ -437,18 +438,18 @@ impl CommitLog {
         Some(pending)
     }
 
-    /// Whether sessions that add to the log must wait.
+    /// Returns whether the log is at one of its limits, so that sessions which append to it must be throttled.
     pub(crate) fn is_full(&self) -> bool {
         !self.is_broken()
             && (self.log.is_full() || self.answers >= MAX_PENDING || self.index.is_full())
     }
 
-    /// Records a session as held if the log is full. True if it was not held before.
+    /// Registers a session as throttled if the log is full. Returns `true` if the session was newly registered.
     pub(crate) fn holds(&mut self, session: SessionRef) -> bool {
         self.is_full() && self.held.insert(session)
     }
 
-    /// The sessions to release, if half of the room is free again.
+    /// Takes the throttled sessions that may resume, once the log's usage has dropped to half of its limits.
     pub(crate) fn take_released(&mut self) -> BTreeSet<SessionRef> {
         if self.log.uncommitted_bytes() <= self.budget / 2
             && self.answers <= MAX_PENDING / 2
@@ -459,7 +460,7 @@ impl CommitLog {
         BTreeSet::new()
     }
 
-    /// Blocks up to `upto` are committed; those up to `synced` survive a loss of power.
+    /// Records that the blocks up to `upto` are committed, and that the blocks up to `synced` would survive a power loss.
     pub(crate) fn commit(&mut self, upto: u64, synced: u64) {
         self.log.commit(upto, synced);
         let over = self.log.committed() >= self.failed_at;
@@ -468,7 +469,7 @@ impl CommitLog {
         }
     }
 
-    /// A write has failed. If the failure is permanent, drains the queue.
+    /// Handles a failed write. If the failure is permanent, drains and returns the response queue.
     pub(crate) fn fail(&mut self, error: WalError) -> Option<Drained> {
         let lasts = !error.heals();
         self.failure = Some(error);
@@ -483,12 +484,12 @@ impl CommitLog {
         })
     }
 
-    /// Whether the disk is down to its headroom: the log then takes all records except new entries.
+    /// Returns whether only the disk's reserved space is left. The log then accepts all records except new entries.
     pub(crate) fn is_short_of_room(&self) -> bool {
         self.space.is_short()
     }
 
-    /// Why no entry can be stored at the moment.
+    /// Returns the error with which new entries must currently be rejected, or `None` if entries can be stored.
     #[inline]
     pub(crate) fn refusal(&self) -> Option<Refusal> {
         let text = match &self.failure {
@@ -502,19 +503,19 @@ impl CommitLog {
         Some((ServerError::PersistenceError, text))
     }
 
-    /// Whether the log has failed for good.
+    /// Returns whether the log has failed permanently.
     pub(crate) fn is_broken(&self) -> bool {
         self.failure
             .as_ref()
             .is_some_and(|failure| !failure.heals())
     }
 
-    /// The start could not read the log, so the shard has none of its topics.
+    /// Returns whether the log could not be read at startup, in which case the shard has none of its topics.
     pub(crate) fn is_damaged(&self) -> bool {
         matches!(self.failure, Some(WalError::Corrupt { .. }))
     }
 
-    /// Whether the log commits nothing at present. Errors then need not wait for their turn.
+    /// Returns whether the log currently cannot commit. Error responses then bypass the commit queue.
     pub(crate) fn is_stuck(&self) -> bool {
         self.failure.is_some()
     }
@@ -523,7 +524,7 @@ impl CommitLog {
         !self.is_broken() && self.pending.is_empty() && self.last_seq <= self.log.committed()
     }
 
-    /// Whether everything appended is committed and answered, or never will be.
+    /// Returns whether all appended records are committed and answered, or the log has failed.
     pub(crate) fn is_quiet(&self) -> bool {
         self.is_stuck()
             || (self.log.is_idle()
@@ -541,7 +542,8 @@ impl CommitLog {
             && self.idle.returned == 0
     }
 
-    /// Short segments must be deleted as fast as they are written, and that takes a checkpoint.
+    /// Returns whether low disk space forces a checkpoint. Short segments must then be deleted as fast as they are written, which requires
+    /// checkpoints.
     fn must_free_segments(&self) -> bool {
         let every = || {
             self.checkpoint
@@ -552,11 +554,11 @@ impl CommitLog {
         self.is_short_of_room() && self.log.sealed_bytes() - self.checkpoint.cut_at >= every()
     }
 
-    /// Cuts the log, and begins a checkpoint of the state that it has now.
+    /// Seals the open block, and begins a checkpoint of the shard's current state.
     pub(crate) fn begin_checkpoint(&mut self, topics: usize, now_ms: u64) {
-        // The index holds what the open block holds, so the block ends here: the checkpoint covers it whole.
+        // The in-memory index already includes the open block's entries, so seal the block to let the checkpoint cover all of it.
         let seq = self.log.cut();
-        // A replay from this checkpoint has to find all parts of a state.
+        // Restart any topic state that is being appended in parts, because a replay from this checkpoint must find all parts.
         self.idle.returned = 0;
         let topics = topics + self.companions.len();
         self.checkpoint.cut_at = self.log.sealed_bytes();
@@ -570,7 +572,7 @@ impl CommitLog {
         );
     }
 
-    /// The checkpoint to write now, and the last block that it covers, once that block is committed.
+    /// Takes the checkpoint that is ready to be written, with the last block that it covers, once that block is committed.
     pub(crate) fn take_checkpoint(&mut self) -> Option<(u64, Bytes)> {
         self.checkpoint.take(self.log.committed())
     }

@@ -1,23 +1,25 @@
-//! What a shard knows of offloading. Its log does the work, with whole files; the shard says which are due.
+//! A shard's view of offloading to object storage. The log offloads whole files; the shard decides
+//! which data is due.
 
 use vela_log::LedgerInfo;
 use vela_log::wal::{LedgerMark, OffloadState};
 
-/// See the module. It moves with its shard.
+/// The offload progress and offload requests of one shard. Moves between cores with the shard.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Offload {
-    /// The log's last report; `None` without a bucket.
+    /// The log's last offload report; `None` if no object store is configured.
     pub(crate) state: Option<OffloadState>,
-    /// The ledgers up to here are to leave the disk.
+    /// The ledgers up to this mark should be offloaded.
     pub(crate) wanted: Option<LedgerMark>,
-    /// The blocks up to this one are sorted without waiting for their age.
+    /// Blocks up to this sequence number are sorted into tables immediately, regardless of age.
     pub(crate) hurried: u64,
-    /// One of these has risen since the last survey began, or a subscription wants something of the merger.
+    /// Whether a new index scan is needed: `wanted` or `hurried` has advanced, or a subscription
+    /// has requested a sort or merge.
     pub(crate) has_news: bool,
 }
 
 impl Offload {
-    /// Whether a closed ledger is read from the bucket.
+    /// Returns whether a ledger is closed and offloaded, so that it is read from object storage.
     pub(crate) fn has_left(&self, ledger: &LedgerInfo) -> bool {
         let gone_through = self.state.and_then(|state| state.gone_through);
         ledger.closed_ms > 0
@@ -27,14 +29,15 @@ impl Offload {
                 .is_some_and(|it| ledger.sorts.1 <= it.sort && ledger.closed_ms <= it.closed_ms)
     }
 
-    /// A closed ledger is to leave the disk, and so are those before it.
+    /// Requests offloading of a closed ledger and all earlier ledgers.
     pub(crate) fn want(&mut self, ledger: &LedgerInfo) {
         let (sort, closed_ms) = (ledger.sorts.1, ledger.closed_ms);
         let unsorted = ledger.extents.iter().next_back().map(|last| last.seq);
         self.want_through(LedgerMark { sort, closed_ms }, unsorted);
     }
 
-    /// The same, given the last block with an `unsorted` entry of the ledger.
+    /// Requests offloading up to `ledger`. If the ledger still has `unsorted` entries, requests a
+    /// sort up to that block first.
     pub(crate) fn want_through(&mut self, ledger: LedgerMark, unsorted: Option<u64>) {
         let before = (self.wanted, self.hurried);
         match unsorted {
@@ -48,12 +51,12 @@ impl Offload {
         self.has_news |= before != (self.wanted, self.hurried);
     }
 
-    /// Whether what a sort writes leaves the disk soon.
+    /// Returns whether the output of a sort will be offloaded soon, which frees disk space.
     pub(super) fn makes_room(&self) -> bool {
         self.state.is_some_and(|state| state.makes_room)
     }
 
-    /// Whether publishes wait for files to leave the disk.
+    /// Returns whether publishes are throttled until files have been offloaded.
     pub(super) fn holds(&self) -> bool {
         self.state.is_some_and(|state| state.holds)
     }

@@ -1,7 +1,7 @@
-//! The topics whose acknowledged entries the next merge, or the one under way, may remove.
+//! Tracks the topics from which the next or running merge may remove (purge) acknowledged entries.
 //!
-//! The merge works from a snapshot of their cursors. If anything may need those entries again when it ends, its table
-//! is thrown away.
+//! The merge works from a snapshot of the topics' cursors. If the removed entries may be needed
+//! again by the time the merge ends, its output table is discarded.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +10,32 @@ use vela_log::{Position, ShardLog, TopicId, TopicState};
 
 use super::CommitLog;
 
-/// Cursors in one snapshot. Further topics keep their entries until their ledgers go.
+/// Maximum number of cursors in one purge snapshot. Further topics keep their entries until their
+/// ledgers are deleted.
 const CURSORS_MAX: usize = 4096;
-/// A topic is purged if its acknowledged entries have this fraction of a segment.
+/// A topic is purged only if its acknowledged entries amount to at least the segment size divided
+/// by this number.
 const WORTH_SHARE: u64 = 16;
-/// How long nothing is purged after a table was thrown away, so that merges make progress; milliseconds.
+/// How long purging pauses after a merge's output was discarded, so that merges still make
+/// progress, in milliseconds.
 const PAUSE_MS: u64 = 600_000;
 
-/// See the module. It moves with its shard.
+/// The topics whose acknowledged entries a merge may remove. Moves between cores with the shard.
 #[derive(Debug, Default)]
 pub(crate) struct Purge {
-    /// The last entry of each that may go.
+    /// For each topic, the last entry that may be removed.
     topics: BTreeMap<TopicId, Position>,
     cursors: usize,
     /// Memory that the snapshot takes if all of its cursors change, bytes.
     memory: u64,
-    /// Monotonic milliseconds.
+    /// The time until which purging is paused, in monotonic milliseconds.
     paused_until: u64,
 }
 
 impl CommitLog {
-    /// Whether a topic may be worth a purge: it has delayed entries, or its slowest cursor has acknowledged much beyond
-    /// one that waits. A backlog that is consumed in order goes with its ledgers, without a copy.
+    /// Returns whether purging a topic may be worthwhile: it has delayed entries, or its slowest
+    /// cursor has acknowledged many entries beyond an unacknowledged one. A backlog that is
+    /// consumed in order is deleted with its ledgers, without copying.
     pub(crate) fn may_purge(&self, state: &TopicState, now_ms: u64) -> bool {
         let has_holes = || {
             let cursors = state.cursors.values().map(|it| &it.acks);
@@ -40,7 +44,8 @@ impl CommitLog {
             slowest
                 .is_some_and(|it| it.acked().len() * size >= self.log.segment_bytes() / WORTH_SHARE)
         };
-        // A format without schedules has no removed entries either.
+        // A storage format without delivery time indexes (schedules) does not support purged
+        // entries either.
         let scheduled = self.log.scheduled();
         (self.disk.is_full() || !self.purge.is_paused(now_ms))
             && scheduled.is_some_and(|it| it.contains(state.id) || has_holes())
@@ -48,14 +53,15 @@ impl CommitLog {
 }
 
 impl Purge {
-    /// Forgets the last snapshot.
+    /// Clears the purge snapshot.
     pub(super) fn clear(&mut self) {
         self.topics.clear();
         (self.cursors, self.memory) = (0, 0);
     }
 
-    /// Adds a topic to the snapshot, if that is worth it. Up to `through` only its cursors need
-    /// entries. Returns the bytes of the sorted ones that they have acknowledged, about.
+    /// Adds a topic to the purge snapshot, if worthwhile. Entries up to `through` must be needed
+    /// only by the topic's cursors. Returns the approximate bytes of sorted entries that all
+    /// cursors have acknowledged.
     pub(super) fn add(
         &mut self,
         state: &TopicState,
@@ -68,7 +74,7 @@ impl Purge {
             return None;
         }
         let last = ledgers.last_sorted()?;
-        // The last one stays, so that the topic's last message id does.
+        // Never purge the last sorted entry, so that the topic's last message id is preserved.
         let through = through.min(last.before());
         let count = |to| ledgers.entries_between(Position::EARLIEST, to);
         let waiting = cursors().map(|it| it.backlog(ledgers, through)).max()?;
@@ -88,14 +94,16 @@ impl Purge {
         self.memory
     }
 
-    /// A cursor of the topic was created or reset, and needs all entries after `mark_delete`.
+    /// Cancels a topic's purge if a cursor that was created or reset at `mark_delete` needs entries
+    /// that the purge may remove.
     pub(super) fn revoke(&mut self, topic: TopicId, mark_delete: Position) {
         if !self.holds(topic, mark_delete) {
             self.topics.remove(&topic);
         }
     }
 
-    /// Whether the snapshot of a topic still holds, now that only its cursors need its entries up to `through`.
+    /// Returns whether a topic's purge is still valid, given that entries up to `through` are
+    /// needed only by its cursors.
     pub(crate) fn holds(&self, topic: TopicId, through: Position) -> bool {
         self.topics.get(&topic).is_some_and(|last| *last <= through)
     }

@@ -1,17 +1,19 @@
-//! Files that the tables no longer need, until they may be deleted.
+//! Files that the tables no longer need, but that cannot be deleted yet.
 //!
-//! A file goes only when a checkpoint has the change that replaced it. A start refuses a log that ends before its
-//! checkpoint, so no damage at the end of the log can pass for a torn write and bring back a state that needs the file.
+//! A file is deleted only after a checkpoint includes the change that replaced it. Startup rejects
+//! a log that ends before its checkpoint, so damage at the end of the log cannot be mistaken for a
+//! torn write and revive a state that needs the file.
 
 use std::ops::RangeInclusive;
 
 use vela_log::sorted::FileId;
 use vela_log::wal::Segment;
 
-/// Each item has the block of the record that retired it. A checkpoint is due before they add up to much.
+/// Files and block ranges that wait for a checkpoint before deletion, each with the block of the
+/// record that made it obsolete. A checkpoint is requested before much accumulates.
 #[derive(Debug, Default)]
 pub(super) struct Retired {
-    /// With the bytes of each, unless it is a segment.
+    /// The obsolete files, each with its size in bytes unless it is a log segment.
     files: Vec<(u64, FileId, u64)>,
     /// The blocks that sorts have read.
     blocks: Vec<(u64, RangeInclusive<u64>)>,
@@ -26,24 +28,25 @@ impl Retired {
         self.blocks.push((record, blocks));
     }
 
-    /// Whether a segment has to stay for now.
+    /// Returns whether a segment must be kept until a later checkpoint.
     pub(super) fn keeps(&self, segment: &Segment) -> bool {
         let file = FileId::segment(segment.id);
         self.blocks.iter().any(|(_, it)| overlaps(it, segment))
             || self.files.iter().any(|(_, it, _)| *it == file)
     }
 
-    /// Whether a sort waits for its checkpoint.
+    /// Returns whether a finished sort is still waiting for a checkpoint.
     pub(super) fn has_blocks(&self) -> bool {
         !self.blocks.is_empty()
     }
 
-    /// Bytes of the sorted files that wait.
+    /// Returns the total bytes of the table files that are waiting for deletion.
     pub(super) fn bytes(&self) -> u64 {
         self.files.iter().map(|(.., bytes)| bytes).sum()
     }
 
-    /// A checkpoint up to block `seq` is stored. Returns the sorted files to delete.
+    /// Handles a stored checkpoint up to block `seq`. Returns the table files that can now be
+    /// deleted.
     pub(super) fn covered(&mut self, seq: u64) -> Vec<FileId> {
         self.blocks.retain(|(record, _)| *record > seq);
         let files = self.files.extract_if(.., |(record, ..)| *record <= seq);

@@ -1,4 +1,5 @@
-//! What subscriptions with delayed entries want of the merger: schedules in old tables, and early sorts.
+//! Requests from subscriptions with delayed entries to the merger: add a delivery time index
+//! (schedule) to old tables, or sort early.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,24 +9,28 @@ use vela_log::{TopicId, TopicState};
 
 use super::CommitLog;
 
-/// Topics that wait for schedules. Another one asks again later, and each merge serves all that have ever asked.
+/// Maximum number of topics waiting for a delivery time index. Other topics ask again later, and
+/// each merge indexes all topics that have ever asked.
 const WANTED_MAX: usize = 64;
-/// The least time between two early sorts, milliseconds.
+/// Minimum interval between two early sorts, in milliseconds.
 const HURRY_MS: u64 = 1000;
 
-/// See the module. It moves with its shard.
+/// A shard's pending requests for delivery time indexes and early sorts. Moves between cores with
+/// the shard.
 #[derive(Debug, Default)]
 pub(super) struct Schedules {
-    /// Each topic with the first sort that has entries of it.
+    /// The topics that need a delivery time index, each with the number of the first sort that
+    /// contains its entries.
     wanted: BTreeMap<TopicId, u64>,
-    /// The blocks up to this one are sorted without waiting for their age.
+    /// Blocks up to this sequence number are sorted immediately, regardless of age.
     pub(super) sort_through: u64,
-    /// When that may rise again, monotonic milliseconds.
+    /// The earliest time at which `sort_through` may advance again, in monotonic milliseconds.
     hurry_at: u64,
 }
 
 impl CommitLog {
-    /// Has all tables with entries of a topic get a schedule of it, the existing ones in the background.
+    /// Requests a delivery time index (schedule) for the topic in all tables with its entries.
+    /// Existing tables are indexed in the background.
     pub(crate) fn want_schedule(&mut self, state: &TopicState) {
         let (log, wanted, ledgers) = (&mut self.log, &mut self.schedules.wanted, &state.ledgers);
         if log.schedule(state.id)
@@ -39,7 +44,8 @@ impl CommitLog {
         }
     }
 
-    /// Has all that is committed sorted now, whatever its age, unless that was just asked for.
+    /// Requests an immediate sort of all committed blocks regardless of age, at most once per
+    /// `HURRY_MS`.
     pub(crate) fn hurry_sort(&mut self, now_ms: u64) {
         if self.log.scheduled().is_some() && now_ms >= self.schedules.hurry_at {
             self.schedules.hurry_at = now_ms + HURRY_MS;
@@ -48,7 +54,8 @@ impl CommitLog {
         }
     }
 
-    /// The next table that lacks a wanted schedule. One with a file that `is_stuck` would only meet the damage again.
+    /// Returns the next table that lacks a requested delivery time index. Skips tables with a
+    /// damaged file (`is_stuck`), which would only fail again.
     pub(super) fn next_to_schedule(
         &mut self,
         floors: &Floors,

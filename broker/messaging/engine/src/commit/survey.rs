@@ -1,9 +1,11 @@
-//! One pass over the index of a shard, a part in each turn: what is alive in its segments, and what is to be sorted.
+//! A survey: an incremental scan of a shard's in-memory index, which finds the live data in each
+//! segment and the entries to sort.
 //!
-//! No entry is ever added to a closed segment. So the index may change while it is counted: a segment may then look
-//! more alive than it is, but never less.
+//! No entry is ever added to a closed segment, so the index may safely change during the scan: a
+//! segment's live data may be overestimated, but never underestimated.
 //!
-//! Idle topics without extents are not visited. A snapshot has their floors, and a sum their bytes.
+//! Unloaded topics with no in-memory index items (extents) are skipped. A snapshot provides their
+//! first retained positions (floors), and a running total provides their bytes.
 
 use std::ops::Range;
 
@@ -14,10 +16,10 @@ use vela_log::{Ledgers, Position, TopicId, TopicState};
 
 use super::CommitLog;
 
-/// Topics of one sort, at most: its record lists them.
+/// Maximum number of topics in one sort, because the sort's log record lists them all.
 const SORT_TOPICS_MAX: usize = 65_536;
 
-/// A number of extents, and their bytes.
+/// A count of in-memory index items (extents), and the bytes of their entries.
 #[derive(Copy, Clone, Debug, Default)]
 pub(super) struct Amount {
     pub(super) extents: usize,
@@ -31,52 +33,57 @@ impl Amount {
     }
 }
 
-/// The extents that a sort is to take.
+/// The in-memory index items (extents) selected for the next sort.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// It takes those in the blocks up to this one.
+    /// The last log block that the sort covers.
     pub(super) upto: u64,
-    /// The number of extents in those blocks.
+    /// Number of extents in the blocks up to `upto`.
     pub(super) due: usize,
-    /// It takes at most so many.
+    /// Maximum number of extents that the sort includes.
     pub(super) most: usize,
-    /// Consumed entries that no retention keeps are trimmed instead.
+    /// Whether consumed entries that retention does not keep are trimmed instead of sorted.
     pub(super) trims: bool,
     pub(super) extents: Vec<PlannedExtent>,
     pub(super) topics: usize,
-    /// The oldest block of all other extents.
+    /// The oldest block among the extents that the sort does not include.
     pub(super) rest: u64,
 }
 
-/// See the module.
+/// The state of an incremental scan of a shard's in-memory index, which drives sorts, merges and
+/// file deletion.
 #[derive(Debug)]
 pub(crate) struct Survey {
-    /// The ids of the topics still to visit. Later topics have no entry in the blocks that were committed at the start.
+    /// The ids of the topics still to visit. Newer topics have no entries in the blocks that were
+    /// committed when the scan began.
     pub(crate) topics: Range<TopicId>,
-    /// The topics that were idle at the start.
+    /// The topics that were unloaded when the scan began.
     pub(super) idle: Snapshot,
-    /// The newest block with an extent of a packed topic.
+    /// The newest block that holds unsorted entries of an unloaded topic.
     pub(super) newest_packed: u64,
-    /// Closed segments, oldest first, each with the bytes of the extents in it.
+    /// The closed log segments, oldest first, each with the amount of live unsorted data in it.
     pub(super) segments: Vec<(Segment, Amount)>,
     /// Blocks up to this one are old enough to be sorted.
     pub(super) aged: u64,
-    /// The oldest block with an extent, or the first that was not committed at the start.
+    /// The oldest block with unsorted entries, or the first block that was uncommitted when the
+    /// scan began.
     pub(super) oldest: u64,
-    /// Extents that a subscription or a retention needs: all, and the aged ones.
+    /// The extents that a subscription or a retention policy needs: in total, and those old enough
+    /// to sort.
     pub(super) needed: Amount,
     pub(super) needed_aged: Amount,
-    /// The other aged extents.
+    /// The extents that are old enough to sort, but that no subscription or retention policy needs.
     pub(super) consumed_aged: Amount,
-    /// Extents of all topics when each was visited.
+    /// Total number of extents, summed over the topics at the time each was visited.
     pub(super) extents: usize,
-    /// [`IndexLoad::added`](super::IndexLoad::added) at the start.
+    /// The value of [`IndexLoad::added`](super::IndexLoad::added) when the scan began.
     pub(super) added: usize,
     /// Bytes of the entries that are read from tables.
     pub(super) sorted_bytes: u64,
-    /// The part of them that is purged or could be, about.
+    /// The approximate part of `sorted_bytes` that is purged or could be purged.
     pub(super) purgeable_bytes: u64,
-    /// `None` while a merge is under way.
+    /// The first retained position of each topic, collected for the next merge; `None` while a
+    /// merge is running.
     pub(super) floors: Option<Floors>,
     pub(super) plan: Option<Plan>,
 }
@@ -87,7 +94,8 @@ impl Survey {
         self.plan.as_ref().is_some_and(|plan| plan.trims)
     }
 
-    /// Lets the merge that follows purge a topic, whose entries up to `through` only its cursors need.
+    /// Allows the next merge to purge a topic's acknowledged entries. Entries up to `through` must
+    /// be needed only by the topic's cursors.
     pub(crate) fn allow_purge(
         &mut self,
         state: &TopicState,
@@ -100,7 +108,7 @@ impl Survey {
         }
     }
 
-    /// [`Self::visit`] of a packed topic.
+    /// Like [`Self::visit`], for an unloaded topic whose state is packed in memory.
     pub(crate) fn visit_packed(
         &mut self,
         id: TopicId,
@@ -112,7 +120,8 @@ impl Survey {
         self.visit(id, ledgers, consumed)
     }
 
-    /// Counts a topic, whose entries up to `consumed` nothing needs. Returns the number of its extents.
+    /// Adds a topic to the scan's totals. Entries up to `consumed` are no longer needed. Returns
+    /// the number of the topic's extents.
     pub(crate) fn visit(&mut self, id: TopicId, ledgers: &Ledgers, consumed: Position) -> usize {
         let Some(first) = ledgers.first() else {
             return 0;
@@ -141,7 +150,8 @@ impl Survey {
                     self.needed.add(bytes);
                 }
                 let holds = |it: &Segment| (it.first_seq..=it.last_seq).contains(&seq);
-                // Most extents are in the same segment as the one before.
+                // Avoid the binary search if possible: most index items (extents) are in the same
+                // segment as the previous item.
                 if !self.segments.get(at).is_some_and(|(it, _)| holds(it)) {
                     at = self.segments.partition_point(|(it, _)| it.last_seq < seq);
                 }
@@ -153,7 +163,8 @@ impl Survey {
         if let Some(plan) = self.plan.as_mut().filter(|_| self.extents > before) {
             plan.due += due;
             if due > 0 && plan.extents.capacity() == 0 {
-                // Growing would take twice as much.
+                // Reserve the exact capacity, because growing the vector would need twice the
+                // memory.
                 plan.extents.reserve_exact(plan.most);
             }
             let planned = plan.extents.len();

@@ -7,20 +7,21 @@ use std::ops::RangeInclusive;
 
 use crate::time::Now;
 
-/// Samples of one shard. At this number the older ones are thinned out.
+/// Maximum number of write time samples per shard. At this limit, older samples are thinned out.
 const SAMPLES_MAX: usize = 8192;
-/// The least distance between samples, milliseconds.
+/// Minimum interval between two samples, in milliseconds.
 const STEP_MS: u64 = 1000;
-/// Thinning keeps the distance between two samples below this fraction of their age. Ten years then take fewer
-/// samples than [`SAMPLES_MAX`].
+/// Thinning keeps the gap between two samples below their age divided by this number. Ten years
+/// then need fewer than [`SAMPLES_MAX`] samples.
 const PRECISION: u64 = 256;
 
-/// Monotonic milliseconds, and the last block that was written by then. Both rise.
+/// Samples of log progress: a monotonic time in milliseconds, and the last block written by then.
+/// Both values increase.
 #[derive(Default, Debug)]
 pub(crate) struct WriteTimes(Vec<(u64, u64)>);
 
 impl WriteTimes {
-    /// The blocks up to `seq` are written.
+    /// Records that the blocks up to `seq` have been written by `now_ms`.
     pub(crate) fn note(&mut self, seq: u64, now_ms: u64) {
         match self.0.as_mut_slice() {
             [.., (_, last)] if *last >= seq => {}
@@ -40,8 +41,9 @@ impl WriteTimes {
         Some(self.0.get(earlier.checked_sub(1)?)?.1)
     }
 
-    /// For some committed blocks: rising block numbers, each with a wall clock time by which it was written. The last is
-    /// not below any of them.
+    /// Returns samples that cover the committed `blocks`: ascending block numbers, each with a
+    /// wall-clock time by which that block was written. The last sample is at or beyond the end of
+    /// the range.
     pub(crate) fn wall_times(&self, blocks: RangeInclusive<u64>, now: Now) -> Vec<(u64, u64)> {
         let first = self.0.partition_point(|(_, seq)| seq < blocks.start());
         let last = self.0.partition_point(|(_, seq)| seq < blocks.end());
@@ -73,7 +75,7 @@ mod tests {
     #[test]
     fn samples_are_bounded_never_too_new_and_close_for_their_age() {
         let mut times = WriteTimes::default();
-        // Block n is written at 300 n, for about three days.
+        // Block n is written at 300 * n milliseconds, for about three days.
         let last = 900_000;
         for seq in 1..=last {
             times.note(seq, 300 * seq);

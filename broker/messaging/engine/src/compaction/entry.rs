@@ -16,17 +16,19 @@ const UNLEARNT: u8 = 2;
 pub(crate) struct ViewEntry {
     /// The entry's position in the topic: message ids do not change.
     pub(crate) position: Position,
-    /// The messages of a batch that are left, as an ack set (bit 1); empty = all.
+    /// The retained messages of a batch, as an ack set in which a set bit means retained. Empty
+    /// means all messages.
     pub(crate) kept: Vec<i64>,
     /// For a chunk: the last chunk of its message has not been seen.
     pub(super) unfinished: bool,
-    /// For a batch: it could not be opened when it was new, so the view may have its keys more than once.
+    /// For a batch: it could not be unpacked when it was first compacted, so its keys may occur
+    /// more than once in the view.
     pub(super) unlearnt: bool,
     pub(crate) data: Bytes,
 }
 
 impl ViewEntry {
-    /// An entry of the topic that has not been compacted.
+    /// Wraps an uncompacted entry of the topic.
     pub(super) fn original(position: Position, data: Bytes) -> Self {
         ViewEntry {
             position,
@@ -43,7 +45,8 @@ impl ViewEntry {
         self.kept.is_empty() || word.is_some_and(|word| (word >> (index % 64)) & 1 == 1)
     }
 
-    /// Bytes of the header of a batch of so many messages, if some of them are removed.
+    /// Returns the header size in bytes for a batch of `messages` messages, when some of them are
+    /// removed.
     pub(crate) fn header_len(messages: usize) -> usize {
         8 + 4 + 1 + 2 + 8 * messages.div_ceil(64)
     }
@@ -59,7 +62,7 @@ impl ViewEntry {
         out.put_slice(&self.data);
     }
 
-    /// `None` if the header is cut off.
+    /// Decodes a stored entry of a compacted view. Returns `None` if the header is truncated.
     pub(super) fn decode(mut data: Bytes) -> Option<Self> {
         let ledger = data.try_get_i64_le().ok()?;
         let entry = data.try_get_u32_le().ok()?;
@@ -76,7 +79,8 @@ impl ViewEntry {
     }
 }
 
-/// Leaves those messages in a set that `other` has too. An empty set stands for all; missing words are zero.
+/// Intersects the message bit set `set` with `other`. An empty set stands for all messages; missing
+/// words count as zero.
 pub(crate) fn intersect(set: &mut Vec<i64>, other: &[i64]) {
     if set.is_empty() {
         set.extend_from_slice(other);

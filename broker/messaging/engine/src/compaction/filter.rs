@@ -1,8 +1,9 @@
 //! Decides which messages of an entry compaction keeps.
 //!
-//! A message is kept if it is the last of its key and has a value. A batch keeps its size and its indexes: a removed
-//! message leaves an empty one marked `compacted_out`. The chunks of a message are kept or removed together. A batch
-//! that cannot be opened (it is encrypted, malformed or too large) is kept whole.
+//! A message is kept if it is the latest for its key and has a value. A batch keeps its size and
+//! its indexes: each removed message is replaced by an empty message marked `compacted_out`. The
+//! chunks of a message are kept or removed together. A batch that cannot be unpacked (encrypted,
+//! malformed or too large) is kept whole.
 
 use std::borrow::Cow;
 
@@ -17,7 +18,8 @@ use super::ViewEntry;
 use super::keys::{Keys, MessageId};
 use crate::settings::Settings;
 
-/// The most messages of a batch that is opened: as many as an ack set may have bits.
+/// Maximum number of messages in a batch that compaction unpacks, which is the maximum number of
+/// bits in an ack set.
 const BATCH_MAX: i32 = 64 * 1024;
 /// The cost of processing a message, in addition to its bytes.
 const MESSAGE_COST: usize = 512;
@@ -28,35 +30,38 @@ const GCM_TAG: usize = 16;
 enum Content<'a> {
     /// An entry that no consumer would receive.
     Hidden,
-    /// A message, or the last chunk of one.
+    /// An unbatched message, or the last chunk of a chunked message.
     Single(MetadataView<'a>),
-    /// Any other chunk, and the id of its message.
+    /// A chunk other than the last, with the uuid of its message.
     Chunk(MetadataView<'a>, &'a [u8]),
-    /// A well-formed batch, uncompressed, and its size.
+    /// A well-formed batch: the uncompressed payload and the number of messages.
     Batch(Cow<'a, [u8]>, i32),
-    /// A batch that cannot be opened, and its size.
+    /// A batch that cannot be unpacked, with its number of messages.
     Opaque(i32),
 }
 
-/// Learns the keys of the new entries of a topic, then filters the old view and those entries, in order.
+/// The compaction filter. It first indexes the keys of a topic's new entries, then filters the old
+/// compacted view and the new entries in order.
 pub(super) struct Filter {
     keys: Keys,
     /// The last chunks of messages, by their uuids.
     chunked: Keys,
-    /// For each uuid, the number of chunks that have come in order from the first on.
+    /// For each chunked message's uuid, the number of chunks seen in order, starting with the first
+    /// chunk.
     begun: Keys,
     retain_keyless: bool,
-    /// Bytes that a batch may unpack to.
+    /// Maximum uncompressed size of a batch, in bytes.
     unpacked_max: usize,
-    /// Bytes that the metadata of a message may decode to.
+    /// Maximum decoded size of a message's metadata, in bytes.
     decoded_max: usize,
-    /// An earlier segment, or a batch that was kept unopened, may have any key. So later tombstones must be kept.
+    /// Whether tombstones must be kept, because an earlier segment or a batch that could not be
+    /// unpacked may contain any key.
     keeps_deletions: bool,
     /// A message that was begun before this time and has no last chunk is considered abandoned.
     pub(super) abandoned_ms: u64,
-    /// Messages removed.
+    /// Number of messages removed so far.
     pub(super) removed: u64,
-    /// New batches that could not be opened.
+    /// Number of new batches that could not be unpacked.
     pub(super) unopened: u64,
     /// Work done, in bytes; the caller resets it.
     pub(super) cost: usize,
@@ -79,18 +84,18 @@ impl Filter {
         }
     }
 
-    /// Bytes that the keys take.
+    /// Returns the memory used by the key indexes, in bytes.
     pub(super) fn memory(&self) -> usize {
         self.keys.bytes() + self.chunked.bytes() + self.begun.bytes()
     }
 
-    /// Frees one key; false if there is none.
+    /// Frees one key of the indexes. Returns `false` if they are empty.
     pub(super) fn free_one(&mut self) -> bool {
         self.cost += MESSAGE_COST / 4;
         self.keys.free_one() || self.chunked.free_one() || self.begun.free_one()
     }
 
-    /// Records the messages of an entry as the last of their keys.
+    /// Records each message of an entry as the latest message for its key.
     pub(super) fn learn(&mut self, entry: &ViewEntry) {
         match self.open(&entry.data) {
             Content::Hidden => {}
@@ -125,7 +130,7 @@ impl Filter {
         metadata_of(entry).is_some_and(|it| self.chunk_in_order(&it).is_none())
     }
 
-    /// Learns an entry of the old view, if it is a chunk of an unfinished message.
+    /// Indexes an entry of the old compacted view, if it is a chunk of an incomplete message.
     pub(super) fn learn_unfinished(&mut self, entry: &ViewEntry, has_room: bool) {
         self.cost += MESSAGE_COST + entry.data.len();
         let is_chunk = metadata_of(entry).is_some_and(|it| it.uuid.is_some());
@@ -138,7 +143,8 @@ impl Filter {
         }
     }
 
-    /// The number of a chunk, if all earlier chunks of its message were learnt. A whole message is chunk 0.
+    /// Returns a chunk's index if all earlier chunks of its message were seen. An unchunked message
+    /// counts as chunk 0.
     fn chunk_in_order(&self, metadata: &MetadataView<'_>) -> Option<usize> {
         let Some((uuid, chunk @ 1..)) = metadata.uuid.zip(metadata.chunk_id) else {
             return Some(0);
@@ -146,18 +152,19 @@ impl Filter {
         Some(self.begun.get(uuid)?.1).filter(|next| *next == chunk as usize)
     }
 
-    /// Reduces an entry to the messages that are kept. Returns the index of the last one, or -1 if it is not a batch;
-    /// `None` if nothing is kept.
+    /// Reduces an entry to the messages that compaction keeps. Returns the batch index of the last
+    /// kept message, -1 if the entry is not a batch, or `None` if nothing is kept.
     pub(super) fn apply(&mut self, entry: &mut ViewEntry) -> Option<i32> {
         let data = entry.data.clone();
-        // A larger `maxMessageSize` may open it now, but no pass will learn the tombstones that are in the view
-        // already.
+        // A larger `maxMessageSize` may allow unpacking this batch now, but no compaction will
+        // index the tombstones that are already in the view.
         self.keeps_deletions |= entry.unlearnt;
         match self.open(&data) {
             Content::Hidden => None,
             Content::Opaque(count) => {
                 (self.keeps_deletions, entry.unlearnt) = (true, true);
-                // An earlier pass may have opened it.
+                // An earlier compaction may have unpacked this batch and removed some of its
+                // messages.
                 let last = (0..entry.kept.len() * 64).rfind(|index| entry.has(*index));
                 Some(last.map_or(count.max(1) - 1, |last| last as i32))
             }
@@ -188,7 +195,7 @@ impl Filter {
         let Some(key) = key else {
             return self.retain_keyless;
         };
-        // A key that was not learnt is from the old view, and no new message has it.
+        // A key missing from the index comes from the old view, and no new message has that key.
         let is_last = self.keys.get(key).is_none_or(|last| last <= id);
         is_last && (!deletes || self.keeps_deletions)
     }
@@ -256,7 +263,8 @@ impl Filter {
         count: i32,
         stored_len: usize,
     ) -> Option<Cow<'a, [u8]>> {
-        // The log accepts no entry larger than a frame, and a pass that it refuses would fail again each time.
+        // The log rejects entries larger than a frame, which would make every compaction of this
+        // topic fail.
         let room = (self.unpacked_max + FRAME_PADDING).saturating_sub(stored_len);
         if !(1..=BATCH_MAX).contains(&count) || ViewEntry::header_len(count as usize) > room {
             return None;
@@ -279,7 +287,8 @@ fn metadata_of(entry: &ViewEntry) -> Option<MetadataView<'_>> {
     Entry::parse(&entry.data).ok()?.metadata_view()
 }
 
-/// Whether the value of a message was empty before its producer compressed, encrypted or divided it.
+/// Returns whether a message's value was empty before the producer compressed, encrypted or chunked
+/// it.
 fn is_empty(entry: &Entry<'_>, metadata: &MetadataView<'_>, decoded_max: usize) -> bool {
     if metadata.chunk_id.is_some_and(|id| id > 0) {
         return false;
@@ -290,8 +299,9 @@ fn is_empty(entry: &Entry<'_>, metadata: &MetadataView<'_>, decoded_max: usize) 
     if metadata.compression != CompressionType::None as i32 {
         return metadata.uncompressed_size == 0;
     }
-    // The C++ client states no size without compression, and whoever republishes its message may state 0. So the length
-    // has to agree. The length alone proves nothing, because applications can bring their own cipher.
+    // The C++ client omits the uncompressed size without compression, and a client that republishes
+    // such a message may send 0. So the payload length must also match. The length alone proves
+    // nothing, because applications can use their own cipher.
     metadata.encryption_keys > 0
         && entry.payload.len() <= GCM_TAG
         && entry.metadata.map_or(0, weight::of_metadata) <= decoded_max
@@ -308,7 +318,7 @@ fn key_of<'a>(message: &'a BatchMessage<'_>) -> Option<&'a [u8]> {
     exact.or(metadata.partition_key.as_deref().map(str::as_bytes))
 }
 
-/// The batch without the keys and values of the messages that were removed.
+/// Rebuilds a batch without the keys and values of the removed messages.
 fn rebuild(entry: &ViewEntry, payload: &[u8], count: i32) -> Option<Bytes> {
     let mut batch = BatchWriter::new(usize::MAX, usize::MAX);
     for (index, message) in BatchReader::new(payload, count).flatten().enumerate() {

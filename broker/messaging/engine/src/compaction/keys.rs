@@ -1,4 +1,5 @@
-//! The last message of each key. Keys are kept whole: two that shared a hash would delete each other's values.
+//! The index of the latest message for each key. Full keys are stored, because keys with colliding
+//! hashes would delete each other's values.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,8 @@ const KEY_COST: usize = 96;
 /// An entry, and the index of a message in it.
 pub(super) type MessageId = (Position, usize);
 
-/// A tree, because it grows without pauses and no choice of keys makes it slow.
+/// Maps each key to its latest message. A B-tree is used because it grows without rehashing pauses
+/// and has no worst-case keys.
 #[derive(Default)]
 pub(super) struct Keys {
     last: BTreeMap<Box<[u8]>, MessageId>,
@@ -36,7 +38,8 @@ impl Keys {
         self.bytes
     }
 
-    /// Frees one key; false if there is none. Freeing all at once would hold up the core.
+    /// Frees one key, and returns `false` if none is left. Freeing all keys at once would stall the
+    /// core.
     pub(super) fn free_one(&mut self) -> bool {
         self.last.pop_first().is_some()
     }

@@ -1,8 +1,9 @@
-//! One pass of compaction, which builds a new view from the old one and the entries after its horizon.
+//! One compaction pass, which builds a new compacted view from the old view and the entries after
+//! its compaction horizon.
 //!
-//! It first reads those entries for their keys, until the keys fill their memory: that is the new horizon. Then it
-//! copies the kept messages of the old view and of those entries. The keys of the old view need no memory, since each
-//! occurs there only once.
+//! The pass first indexes the keys of the new entries until the key memory is full, which sets the
+//! new horizon. It then copies the retained messages of the old view and of the new entries. The
+//! old view's keys need no memory, because each occurs there only once.
 
 use super::filter::Filter;
 use super::{Unread, View, ViewEntry, ViewReader};
@@ -13,14 +14,16 @@ use crate::time::Now;
 use vela_limiter::{Account, Charge, Kind, Owner};
 use vela_log::{Position, ReadHint, TopicState};
 
-/// Bytes that a pass appends before it waits for the log. This bounds what a publish has to wait for.
+/// Bytes that a compaction appends before waiting for the log to commit. This bounds the delay that
+/// compaction adds to a publish.
 const WRITE_WINDOW: usize = 256 << 10;
-/// Bytes of keys that a pass takes however short memory is.
+/// Memory that a compaction may always use for keys, in bytes, even when memory is short.
 const KEYS_MIN: usize = 1 << 20;
-/// How long the chunks of a message wait for its last one, milliseconds.
+/// How long the chunks of an incomplete message are kept while its last chunk is missing, in
+/// milliseconds.
 const ABANDONED_MS: u64 = 24 * 3_600_000;
 
-/// The reads and writes of the passes over a topic.
+/// Read and write statistics of a topic's compactions.
 #[derive(Default)]
 pub(crate) struct Meters {
     pub(crate) read: Meter,
@@ -28,7 +31,7 @@ pub(crate) struct Meters {
     pub(crate) latency: WriteMeter,
 }
 
-/// Why a pass stops.
+/// The reason why a compaction pass cannot continue now.
 pub(crate) enum Pause {
     /// The budget is used up for now.
     Budget,
@@ -49,7 +52,7 @@ impl From<Unread> for Pause {
     }
 }
 
-/// The context of one step of a pass.
+/// The state that one step of a compaction pass needs from its topic and shard.
 pub(crate) struct PassContext<'a> {
     pub(crate) commits: &'a mut CommitLog,
     pub(crate) topic: &'a TopicState,
@@ -69,20 +72,22 @@ enum Phase {
 struct Window {
     entries: usize,
     bytes: usize,
-    /// The block of the last one, and the time of the first.
+    /// The block of the last appended entry, and the time when the first entry was appended.
     seq: u64,
     since_ms: u64,
 }
 
-/// A pass in progress.
+/// A compaction pass in progress.
 pub(crate) struct Pass {
     old: Option<View>,
-    /// A caller that abandons the pass must delete this view's companion.
+    /// The view being built. A caller that abandons the pass must delete the view's hidden storage
+    /// topic (companion).
     pub(crate) new: View,
     phase: Phase,
     /// The last position that this phase has processed.
     done: Position,
-    /// The old view is, or was, searched for the first chunks of messages. Learning then continues after `resume`.
+    /// Whether the search of the old view for the first chunks of messages has started. Key
+    /// indexing then continues after `resume`.
     has_searched: bool,
     resume: Option<Position>,
     filter: Filter,
@@ -127,17 +132,18 @@ impl Pass {
         })
     }
 
-    /// Messages that the pass has removed.
+    /// Returns the number of messages that this compaction pass has removed.
     pub(crate) fn removed(&self) -> u64 {
         self.filter.removed
     }
 
-    /// New batches that it has kept without opening them.
+    /// Returns the number of new batches that were kept whole because they could not be unpacked.
     pub(crate) fn unopened(&self) -> u64 {
         self.filter.unopened
     }
 
-    /// Works while there is `budget`, in bytes, which the last entry may overdraw. `Ok`: the new view is committed.
+    /// Continues the compaction while `budget` (in bytes) is positive; the last entry may overdraw
+    /// it. Returns `Ok` once the new view is committed.
     pub(crate) fn advance(
         &mut self,
         step: &mut PassContext<'_>,
@@ -157,7 +163,7 @@ impl Pass {
         Err(Pause::Budget)
     }
 
-    /// Whether all appended entries are committed, which reopens the window.
+    /// Returns whether all appended entries are committed, and resets the write window if so.
     fn is_written(&mut self, step: &mut PassContext<'_>) -> bool {
         if self.window.entries > 0 && self.window.seq <= step.commits.log.committed() {
             let window = std::mem::take(&mut self.window);
@@ -189,7 +195,8 @@ impl Pass {
         Ok(())
     }
 
-    /// Reads the old view once, if a message has begun before the new entries. False if the entry is to be learnt now.
+    /// Scans the old view once if a chunked message began before the new entries. Returns `false`
+    /// if the caller should index `entry` now.
     fn search_view(&mut self, entry: &ViewEntry, before: Position) -> bool {
         let Some(old) = self.old else { return false };
         if entry.position <= old.horizon {
@@ -206,7 +213,8 @@ impl Pass {
         true
     }
 
-    /// Whether the keys may grow. Buffers give way to them.
+    /// Returns whether there is memory for more keys. Buffer memory counts as available, because
+    /// buffers shrink under pressure.
     fn has_room(&self) -> bool {
         self.account.needed()
             < self

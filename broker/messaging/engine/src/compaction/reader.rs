@@ -18,7 +18,7 @@ pub(crate) enum Unread {
 }
 
 impl Unread {
-    /// The outcome of reading an entry that must exist.
+    /// Converts the result of reading an entry that must exist. A missing entry counts as damage.
     pub(super) fn check(read: Read, at: Position) -> Result<Bytes, Unread> {
         match read {
             Read::Entry(data) => Ok(data),
@@ -28,7 +28,8 @@ impl Unread {
     }
 }
 
-/// A binary search over a view. It resumes after an [`Unread::Miss`], and restarts in another view.
+/// A binary search over a compacted view. The search resumes after an [`Unread::Miss`], and
+/// restarts if the view was replaced.
 #[derive(Debug, Default)]
 pub(crate) struct Search {
     ledger: Option<i64>,
@@ -38,7 +39,8 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// The first entry that is `wanted`. All later entries must be wanted too.
+    /// Returns the first entry for which `wanted` is true. The predicate must also be true for all
+    /// later entries.
     pub(crate) fn first(
         &mut self,
         view: &View,
@@ -67,8 +69,9 @@ impl Search {
         Ok(Some(entry))
     }
 
-    /// The first entry from `index` on whose position is known, and its index. `vela repair` replaces a lost entry with
-    /// an empty one, whose position is known only if it is the last of the view.
+    /// Returns the first entry at or after `index` whose position is known, with its index.
+    /// `vela repair` replaces a lost entry with an empty entry, whose position is known only if it
+    /// is the view's last entry.
     fn read(
         &mut self,
         view: &View,
@@ -101,11 +104,11 @@ impl Search {
     }
 }
 
-/// Reads a view by positions of the topic. Reading in order takes no search.
+/// Reads a compacted view by topic position. Sequential reads need no search.
 #[derive(Debug, Default)]
 pub(crate) struct ViewReader {
     search: Search,
-    /// The position that the search is for, and the one that it has found.
+    /// The position that the current search starts after, and the position that it found.
     after: Option<Position>,
     found: Option<Position>,
 }

@@ -1,8 +1,9 @@
 //! The storage of a compacted view.
 //!
-//! Its entries are the one ledger of a *companion*: a topic of the same shard that only the log knows, named
-//! `compacted/LEDGER/TOPIC`. A property of the topic names the ledger, so one record switches from one view to the
-//! next. A companion that no property names is left over from a crash.
+//! A view's entries are the only ledger of a *companion*: a hidden topic in the same shard, named
+//! `compacted/LEDGER/TOPIC`. A property of the compacted topic names the ledger, so a single log
+//! record switches from one view to the next. A companion that no property refers to is left over
+//! from a crash.
 
 use std::collections::BTreeSet;
 
@@ -16,17 +17,18 @@ use vela_log::{Position, Record, TopicId, TopicState};
 
 const PROPERTY: &str = "compaction";
 
-/// A compacted view.
+/// A topic's compacted view, which holds the latest message for each key.
 #[derive(Copy, Clone, Debug)]
 pub(crate) struct View {
-    /// Among [`CommitLog::companions`].
+    /// The id of the hidden topic in [`CommitLog::companions`] that stores the view's entries.
     pub(crate) companion: TopicId,
     pub(crate) ledger: i64,
     /// The view replaces the topic up to and including this position.
     pub(crate) horizon: Position,
-    /// The position of its last entry; [`Position::EARLIEST`] if it has none.
+    /// The position of the view's last entry; [`Position::EARLIEST`] if the view is empty.
     pub(crate) last: Position,
-    /// The last kept message of that entry; -1 if it is not a batch.
+    /// The batch index of the last retained message in the view's last entry; -1 if that entry is
+    /// not a batch.
     pub(crate) last_index: i32,
     pub(crate) entries: u64,
     pub(crate) bytes: u64,
@@ -40,7 +42,8 @@ fn companion_name(ledger: i64, topic: &TopicState) -> String {
     format!("{COMPANION_PREFIX}{ledger}/{}", topic.name)
 }
 
-/// Of the topics in a shard's log, the names of those with a companion that a start would delete.
+/// Returns the names of the topics in a shard's log that have an orphaned compacted view, which
+/// startup would delete.
 pub fn unclaimed_views<'a>(topics: impl Iterator<Item = &'a TopicState>) -> Vec<String> {
     let (mut companions, topics): (Vec<_>, Vec<_>) = topics.partition(|t| is_companion(&t.name));
     let claimed = topics.into_iter().filter_map(|topic| {
@@ -141,13 +144,14 @@ impl View {
         Ok(appended.seq)
     }
 
-    /// Whether `vela repair` has given up entries of the view.
+    /// Returns whether `vela repair` has marked entries of the view as lost.
     pub(crate) fn is_repaired(&self, commits: &CommitLog) -> bool {
         let companion = commits.companions.get(&self.companion);
         companion.is_some_and(|state| state.properties.contains_key(REPAIRED))
     }
 
-    /// Stores the topic's current view, or that it has none.
+    /// Stores the topic's current compacted view as a topic property, or removes the property if
+    /// `view` is `None`.
     pub(crate) fn store(view: Option<&View>, commits: &mut CommitLog, topic: &mut TopicState) {
         let mut value = Vec::new();
         if let Some(view) = view {
@@ -161,7 +165,8 @@ impl View {
         commits.set_property(topic, PROPERTY, &value);
     }
 
-    /// The view that was stored for a topic. `find` gives a companion by its name.
+    /// Loads a topic's stored compacted view. `find` looks up the view's hidden storage topic
+    /// (companion) by name.
     pub(crate) fn load<'a>(
         topic: &TopicState,
         find: impl FnOnce(&str) -> Option<&'a TopicState>,

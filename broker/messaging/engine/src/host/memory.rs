@@ -7,15 +7,16 @@ use crate::subscription::{delayed, memory};
 use crate::time::Now;
 use vela_log::block::BufferPool;
 
-/// Consumers that the pool of output resumes in one round of a turn.
+/// Maximum number of consumers waiting for output memory that are resumed per dispatch round.
 const RESUMED_PER_ROUND: usize = 32;
-/// Subscriptions that give up delayed entries in one turn.
+/// Maximum number of subscriptions that release the memory of delayed entries per event loop
+/// iteration.
 const RECLAIMED_PER_TURN: usize = 8;
 /// The time after which an idle buffer of the log is freed, in milliseconds.
 const UNUSED_BUFFER_MS: u64 = 10_000;
 
 impl Host {
-    /// Adapts to what the account of memory has left.
+    /// Adapts buffer pools and limits to the memory that is currently available.
     pub(crate) fn follow_account(&mut self, engine: &Context, now: Now) {
         if now.ms >= self.buffers_checked_ms + UNUSED_BUFFER_MS {
             self.buffers_checked_ms = now.ms;
@@ -26,7 +27,8 @@ impl Host {
         self.reclaims = !self.common.limits.dispensable.is_empty();
     }
 
-    /// Has the next subscriptions give up delayed entries, for as long as memory is short.
+    /// While memory is short, schedules the next few subscriptions to release the memory of their
+    /// delayed entries.
     pub(super) fn reclaim(&mut self, engine: &Context) {
         let limits = &mut self.common.limits;
         self.reclaims = !limits.dispensable.is_empty() && delayed::is_short(&engine.account);
@@ -41,11 +43,11 @@ impl Host {
             let Some(who) = engine.output.next_woken() else {
                 return;
             };
-            // Its shard may have left meanwhile.
+            // The consumer's shard may have left this core in the meantime.
             if let Some((shard, mut cx)) = self.enter(engine, who.0.shard, now) {
                 shard.with_topic(&mut cx, who.0, |topic, cx| topic.resume_consumer(cx, who));
             }
-            // The other half is for topics that have not waited.
+            // Leave half of the dispatch budget for topics that were not waiting for memory.
             if engine.work >= POLL_WORK / 2 {
                 return;
             }
@@ -53,7 +55,8 @@ impl Host {
     }
 }
 
-/// Reviews the pool of output, if that is due.
+/// Runs the periodic review of the output memory pool, which reclaims memory from slow connections
+/// and probes them.
 pub(super) fn review_output(engine: &mut Context, now: Now) {
     if engine.output.next_deadline().is_some_and(|at| at <= now.ms) {
         let shortage = engine.output.review(now.ms);

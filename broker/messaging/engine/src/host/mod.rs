@@ -1,7 +1,9 @@
-//! The shards of one core: which are attached, which have work in this turn, and when the others wake up.
+//! The shards of one core: which are attached, which have work in this event loop iteration, and when the others wake
+//! up.
 //!
-//! An event makes its shard *active*. A turn visits only the active shards, and a shard without work rests again when
-//! the turn ends. A resting shard is only an entry in the wake-up queue, so idle shards take no time.
+//! An event makes its shard *active*. Each iteration visits only the active shards, and a shard without work goes back
+//! to *resting* at the end of the iteration. A resting shard is only an entry in the wakeup queue, so it costs no CPU
+//! time.
 
 mod memory;
 mod reads;
@@ -34,35 +36,38 @@ use crate::subscription::consumers::ConsumerAccount;
 use crate::time::Now;
 use crate::topic::clients::answer_unknown;
 
-/// Timers that a core runs in one turn, and topics that its checks visit. The rest follows in the next turn.
+/// Maximum number of timers run, and of topics visited by periodic checks, per event loop iteration. The rest waits for
+/// the next iteration.
 const TIMERS_PER_TURN: usize = 250;
-/// Topics and subscriptions to which a core applies changed policies in one turn.
+/// Maximum number of topics and subscriptions to which a core applies changed policies per event loop iteration.
 const POLICIES_PER_TURN: usize = 250;
-/// Topics and subscriptions that a core unloads in one turn.
+/// Maximum number of topics and subscriptions that a core unloads per event loop iteration.
 const UNLOADS_PER_TURN: usize = 64;
-/// Subscriptions that a core's dispatch rates release in one turn.
+/// Maximum number of subscriptions throttled by a dispatch rate that a core resumes per event loop iteration.
 const RELEASES_PER_TURN: usize = 256;
 
-/// An attached shard.
+/// A shard that is attached to this core, with its scheduling state.
 struct Hosted {
     shard: Shard,
-    /// `None` while it is active; else its entry in the wake-up queue, and its part of the resting load.
+    /// `None` while the shard is active. Otherwise its time in the wakeup queue, and its contribution to
+    /// `resting_load`.
     resting: Option<(Option<u64>, Load)>,
 }
 
 pub(crate) struct Host {
-    /// By number.
+    /// The attached shards, indexed by shard number.
     shards: Vec<Option<Box<Hosted>>>,
     active: Vec<ShardId>,
-    /// When resting shards have a timer due, monotonic milliseconds.
+    /// The next timer deadline of each inactive (resting) shard, in monotonic milliseconds.
     wakeups: BTreeSet<(u64, ShardId)>,
     resting_load: Load,
-    /// The idle buffers that all shards share. A buffer may become idle while its shard rests, so no load counts it.
+    /// The pool of unused log buffers, shared by all shards. A buffer may be freed while its shard is inactive, so it
+    /// is not counted in any shard's load.
     buffers: Option<BufferPool>,
     buffers_checked_ms: u64,
     pub(crate) common: Common,
     reads: ReadPools,
-    /// Subscriptions may have to give memory back.
+    /// Whether subscriptions may have to release memory.
     reclaims: bool,
     /// Requests for shards that are draining, or on their way to this core.
     parked: VecDeque<(ShardId, ToShard)>,
@@ -71,10 +76,10 @@ pub(crate) struct Host {
     /// Settings or policies have changed since the shared limits and the intervals of checks were set.
     stale: bool,
     grace: Grace,
-    /// Blocks that the running scrape has requested for the ages of backlogs.
+    /// Number of block reads that the running metrics scrape has requested to determine backlog ages.
     age_reads: usize,
     log_budget: usize,
-    /// The time of the last turn.
+    /// The time of the last event loop iteration.
     clock: Now,
 }
 
@@ -117,7 +122,8 @@ impl Host {
             .filter_map(|(number, hosted)| Some((number, &hosted.as_ref()?.shard)))
     }
 
-    /// Activates a shard for an event. `None` if it is not attached.
+    /// Marks a shard as active, and returns it with its context. Returns `None` if the shard is not attached to this
+    /// core.
     #[inline]
     fn enter<'a>(
         &'a mut self,
@@ -136,7 +142,8 @@ impl Host {
         Some((&mut hosted.shard, self.common.context(engine, now)))
     }
 
-    /// Hands an outcome of the log or of the metadata store to its shard, which does not leave while it awaits one.
+    /// Passes a result from the log or the metadata store to its shard. A shard never leaves the core while it awaits
+    /// such a result.
     #[inline]
     pub(crate) fn notify(
         &mut self,
@@ -184,7 +191,8 @@ impl Host {
         self.active.iter().filter_map(|number| self.get(*number))
     }
 
-    /// Builds a shard, and attaches it. Its checks are planned when the turn ends.
+    /// Builds a shard from its parts and attaches it. Its periodic checks are scheduled at the end of the event loop
+    /// iteration.
     pub(crate) fn attach(&mut self, engine: &mut Context, mut parts: ShardParts, now: Now) {
         let number = parts.number();
         let Some(slot @ None) = self.shards.get_mut(number as usize) else {
@@ -193,7 +201,7 @@ impl Host {
             );
         };
         if engine.cluster.is_some() {
-            // Its readers were at another broker a moment ago.
+            // The shard's readers were just connected to another broker, so give them time to reconnect.
             parts.readers_expected_until = now.ms + ORPHAN_MS;
         }
         if let Some(format) = engine.format {
@@ -242,7 +250,7 @@ impl Host {
         }
     }
 
-    /// Hands a client's command to its shard. If the shard has left, so has the client.
+    /// Passes a client's command to its shard. If the shard has left this core, the client has already been closed.
     #[inline]
     pub(crate) fn command(
         &mut self,
@@ -258,7 +266,8 @@ impl Host {
         }
     }
 
-    /// Settings or policies have changed for the topics in `scope`. They are applied from the end of this turn on.
+    /// Marks the topics in `scope` as affected by changed settings or policies. The changes are applied starting at the
+    /// end of this event loop iteration.
     pub(crate) fn invalidate(&mut self, engine: &mut Context, scope: &Scope) {
         self.stale = true;
         for number in 0..self.shards.len() as ShardId {
@@ -273,7 +282,7 @@ impl Host {
         }
     }
 
-    /// A key of a partitioned or scalable topic was stored: what waits for that goes on.
+    /// Resumes the requests that were waiting for a metadata key of a partitioned or scalable topic to be stored.
     pub(crate) fn resume_openings(
         &mut self,
         engine: &mut Context,
@@ -287,7 +296,7 @@ impl Host {
         self.retry_openings(engine, topic, subscription);
     }
 
-    /// Tries the openings again that wait for the metadata of a topic.
+    /// Retries the producer and consumer creations that are waiting for a topic's metadata.
     pub(crate) fn retry_openings(
         &mut self,
         engine: &mut Context,
@@ -306,7 +315,8 @@ impl Host {
         }
     }
 
-    /// Applies what has changed: at once to the core, and to a bounded number of topics.
+    /// Applies changed settings and policies: immediately to the core's limits, and to a bounded number of topics per
+    /// call.
     pub(crate) fn apply_policies(&mut self, engine: &mut Context, now: Now) {
         if std::mem::take(&mut self.stale) {
             self.grace.configure(engine, now);
@@ -324,7 +334,7 @@ impl Host {
         });
     }
 
-    /// Polls every topic that something has happened to. True if some are to be polled again.
+    /// Polls every topic that has pending events. Returns `true` if some topics need to be polled again.
     pub(crate) fn poll_topics(&mut self, engine: &mut Context, now: Now) -> bool {
         self.mark_released(engine, now);
         if engine.output.has_work() {
@@ -336,14 +346,15 @@ impl Host {
 
     fn mark_released(&mut self, engine: &mut Context, now: Now) {
         while let Some(topic) = self.common.limits.released.pop() {
-            // Its shard may have left meanwhile.
+            // The topic's shard may have left this core in the meantime.
             if let Some((shard, _)) = self.enter(engine, topic.shard, now) {
                 shard.mark_dirty(topic);
             }
         }
     }
 
-    /// Ends a turn: the active shards write their logs, and rest or leave if they can. True if some have more work.
+    /// Ends an event loop iteration: the active shards flush their logs, then become inactive or leave the core if they
+    /// can. Returns `true` if work remains.
     pub(crate) fn end_turn(&mut self, engine: &mut Context, now: Now) -> bool {
         (self.clock, self.common.merge_work) = (now, 0);
         self.common.limits.wanted.end_turn(engine);
@@ -359,7 +370,7 @@ impl Host {
         let mut active = std::mem::take(&mut self.active);
         active.retain(|number| self.stays_active(engine, *number, now));
         if engine.work >= POLL_WORK && !active.is_empty() {
-            // The first shard may have had all of it.
+            // Rotate the shards for fairness, because the first shard may have used the whole dispatch budget.
             active.rotate_left(1);
         }
         self.active = active;
@@ -367,7 +378,7 @@ impl Host {
             self.unpark(engine, now);
         }
         if let Some(number) = self.reads.next() {
-            // That makes it active.
+            // Activate the shard, so that its waiting reads get memory in the next iteration.
             self.enter(engine, number, now);
         }
         !self.active.is_empty()
@@ -376,7 +387,8 @@ impl Host {
             || self.reclaims
     }
 
-    /// Whether open blocks wait for the commit of earlier ones. The shard of those may have left the core since.
+    /// Returns whether open blocks are waiting for an earlier block to commit. That block's shard may have left the
+    /// core since.
     fn awaits_commit(&self, engine: &Context) -> bool {
         let is_writing = |(number, seq)| self.get(number).is_some_and(|it| it.is_writing(seq));
         engine.sealing.awaited().is_some_and(is_writing)
@@ -385,7 +397,7 @@ impl Host {
     fn flush(&mut self, engine: &mut Context, now: Now) {
         if engine.sealing.awaited().is_some() && !self.awaits_commit(engine) {
             for number in engine.sealing.release() {
-                // That makes it active. One that has left has sealed its block.
+                // Activate the shard so that it seals its block. A shard that has left the core has already done so.
                 self.enter(engine, number, now);
             }
         }
@@ -405,7 +417,8 @@ impl Host {
         }
     }
 
-    /// Lets an active shard rest or leave, unless it has more work.
+    /// Returns whether a shard has more work. If not, deactivates the shard, or detaches it if it has finished
+    /// draining.
     fn stays_active(&mut self, engine: &mut Context, number: ShardId, now: Now) -> bool {
         let Some(slot) = self.shards.get_mut(number as usize) else {
             return false;
@@ -463,7 +476,7 @@ impl Host {
         self.notify_active(engine, now, |shard, cx| shard.run_timers(cx, &mut budget));
     }
 
-    /// Serves the queues of the dispatch rates that have tokens again.
+    /// Resumes the subscriptions queued at dispatch rate limiters that have tokens again.
     fn release_throttled(&mut self, engine: &mut Context, now: Now) {
         let mut left = RELEASES_PER_TURN;
         while left > 0
@@ -484,7 +497,7 @@ impl Host {
         }
     }
 
-    /// What all shards take of the core's budgets.
+    /// Returns the combined resource usage of all shards of this core.
     #[inline]
     pub(crate) fn load(&self) -> Load {
         self.active()
@@ -497,7 +510,8 @@ impl Host {
         self.buffers.as_ref().map_or(0, BufferPool::idle_bytes)
     }
 
-    /// Frees so many bytes: idle buffers first, then cached blocks, from each shard in proportion to what it has.
+    /// Frees `bytes` of memory: unused buffers first, then cached blocks from each shard in proportion to its cache
+    /// size.
     pub(crate) fn shrink_caches(&mut self, bytes: usize) {
         let idle = self.buffers.as_ref().map_or(0, |pool| pool.shrink(bytes));
         let bytes = bytes.saturating_sub(idle);
@@ -521,7 +535,7 @@ impl Host {
             .all(|(_, shard)| shard.is_quiet() && !shard.is_draining())
     }
 
-    /// Adds what the shards hold to the statistics of the core.
+    /// Adds the shards' topic, subscription and client counts and their storage statistics to the core's statistics.
     pub(crate) fn add_stats(&self, stats: &mut EngineStats) {
         stats.quota_checks = self.common.quota_checks;
         stats.pending_snapshots = self.common.limits.snapshots.running() as u64;
@@ -535,7 +549,8 @@ impl Host {
         }
     }
 
-    /// The accounts of all consumers. An error says what does not add up, or what stands still for no reason.
+    /// Checks the permit and unacknowledged message accounting of all consumers, and returns it. An error describes an
+    /// inconsistency, or an unexplained stall.
     pub(crate) fn audit(&self, engine: &Context) -> Result<Vec<ConsumerAccount>, String> {
         let (limits, mut accounts, mut unacked) = (&self.common.limits, Vec::new(), 0);
         for (_, shard) in self.attached() {

@@ -1,4 +1,4 @@
-//! The memory for reads that are under way, which the shards of a core get in turn.
+//! The memory budget for storage reads in flight, which the shards of a core receive in FIFO order.
 
 use std::collections::VecDeque;
 
@@ -7,22 +7,25 @@ use vela_log::ShardLog;
 use crate::context::Context;
 use crate::message::ShardId;
 
-/// Each pool over all cores, in 32nds of the working size.
+/// The size of each read pool, summed over all cores, in 32nds of the memory working size.
 const PARTS: u64 = 1;
-/// A shard's only read of up to so many bytes needs no room, so that the reads of another shard cannot stop it by hanging.
+/// A shard's only read is exempt from the pool limit up to this many bytes, so that another shard's
+/// hanging reads cannot block it.
 const ALONE: usize = 2 << 20;
-/// The same once a pool holds [`OVERDRAFT`] times its size.
+/// The smaller exemption, in bytes, that replaces `ALONE` once a pool's usage reaches [`OVERDRAFT`]
+/// times its size.
 const SMALL: usize = 256 << 10;
 const OVERDRAFT: usize = 3;
 
 #[derive(Default)]
 struct Pool {
     used: usize,
-    /// The shards whose next read found no room, each once.
+    /// The shards whose next read is waiting for memory, without duplicates.
     waiting: VecDeque<ShardId>,
 }
 
-/// One pool for blocks and one for sorted entries, so that recent entries never wait for a bucket.
+/// Separate memory budgets for reads of log blocks and reads from tables, so that recent entries
+/// never wait for object storage.
 #[derive(Default)]
 pub(super) struct ReadPools {
     size: usize,
@@ -34,7 +37,8 @@ impl ReadPools {
         self.size = cx.pool_size(PARTS).max(1) as usize;
     }
 
-    /// Takes back the memory of a shard's finished reads, and gives it all that is free if it is next.
+    /// Reclaims the memory of a shard's finished reads, and offers the shard all free memory if it
+    /// is next in the queue.
     pub(super) fn lend(&mut self, shard: ShardId, log: &mut ShardLog) {
         for (pool, room) in self.pools.iter_mut().zip(log.read_rooms()) {
             pool.used -= room.take_finished();
@@ -61,14 +65,15 @@ impl ReadPools {
         }
     }
 
-    /// A shard that waits, and for which there is room.
+    /// Returns a waiting shard for which read memory is now available.
     #[inline]
     pub(super) fn next(&self) -> Option<ShardId> {
         let next = |it: &Pool| it.waiting.front().copied().filter(|_| it.used < self.size);
         self.pools.iter().find_map(next)
     }
 
-    /// A shard leaves the core, with no read under way.
+    /// Removes a shard that is leaving the core from the wait queues. The shard must have no reads
+    /// in flight.
     pub(super) fn forget(&mut self, shard: ShardId) {
         for pool in &mut self.pools {
             pool.waiting.retain(|it| *it != shard);

@@ -15,14 +15,16 @@ use crate::topic::admin::diagnosis::Diagnosis;
 use crate::topic::admin::metrics::PageBudget;
 use crate::watch::{is_full_page, is_system_topic};
 
-/// Requests that may wait on a core for shards that are moving. Further ones of the admin API are refused; those of
-/// sessions have bounds of their own.
+/// Maximum number of requests that may wait on a core for moving shards. Further admin requests are
+/// rejected; requests from sessions have their own limits.
 const MAX_PARKED: usize = 4096;
-/// The most units of a page of metrics: what a core does in half a millisecond.
+/// Maximum work units per page of metrics, which take a core about half a millisecond.
 const PAGE_UNITS: usize = 300;
-/// Backlogs whose age one scrape reads from the log, to be reported by the next. Further ones wait for that.
+/// Maximum number of backlog ages that one metrics scrape reads from the log, for the next scrape
+/// to report. Further backlogs wait for a later scrape.
 const SCRAPE_READS: usize = 256;
-/// The same for one page: the reads of consumers queue after these.
+/// Maximum number of backlog age reads per page of metrics. Kept low because consumers' reads queue
+/// behind these reads.
 const PAGE_READS: usize = 8;
 
 /// The shards that a paged listing of topics has not visited yet, each with the topic name at which it resumes.
@@ -36,7 +38,8 @@ fn remaining<'a>(
     (first..shards).map(move |number| (number, from.filter(|_| number == first)))
 }
 
-/// The shard that a request is for, if it is for one.
+/// Returns the shard that a request targets, or `None` if the request does not target a single
+/// shard.
 fn shard_of(request: &Request, shards: u32) -> Option<ShardId> {
     match request {
         Request::ReplicatorState(report) => Some(report.topic.shard(shards)),
@@ -48,7 +51,8 @@ fn shard_of(request: &Request, shards: u32) -> Option<ShardId> {
 }
 
 impl Host {
-    /// Hands a message to its shard. If that is moving or has moved, a request waits for it or follows it.
+    /// Delivers a message to its shard. If the shard is moving or has moved, a request is queued or
+    /// forwarded, and other messages are dropped.
     pub(crate) fn deliver(
         &mut self,
         engine: &mut Context,
@@ -60,9 +64,10 @@ impl Host {
             ToShard::FindTopic { .. } | ToShard::SchemaOfTopic { .. } | ToShard::Admin { .. } => {
                 true
             }
-            // The openings that these answer were refused when the shard began to drain.
+            // These responses can be dropped: their producers and consumers were rejected when the
+            // shard began to drain.
             ToShard::Probed { .. } | ToShard::SchemaDecided { .. } => false,
-            // The next owner asks again.
+            // This response can be dropped: the shard's next owner repeats the transaction request.
             ToShard::Transaction(_) => false,
         };
         // A draining shard refuses a second move at once.
@@ -238,7 +243,7 @@ impl Host {
         Answer::Inventory(found.collect())
     }
 
-    /// The full names on this core that begin with `prefix`.
+    /// Returns the full names of this core's topics that begin with `prefix`.
     fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
         self.attached().flat_map(|(_, shard)| shard.names(prefix))
     }
@@ -314,7 +319,8 @@ impl Host {
         page
     }
 
-    /// One page of what waits in topics.
+    /// Returns one page of diagnosis results, which explain why clients of this core's topics are
+    /// waiting.
     fn diagnose(
         &self,
         cx: &Context,

@@ -1,7 +1,8 @@
 //! Producers and consumers that wait for their shard to arrive at this broker of a cluster.
 //!
-//! The route of such a client is [`Route::waiting`], so its commands come here, on the core of its session, and stay in
-//! order. When the shard is attached the client gets its real route, and the commands follow the opening there.
+//! Such a client has the route [`Route::waiting`], so its commands are queued here in order, on the
+//! core of its session. Once the shard is attached, the client gets its real route, and its open
+//! request and queued commands are forwarded to the shard.
 
 use std::collections::BTreeMap;
 
@@ -14,14 +15,15 @@ use crate::message::{ClientKey, ClientRef, Message, Route, ShardId, ToTopic};
 use crate::time::Now;
 use crate::topic::clients::{Clients, Opening};
 
-/// Openings that may wait on a core. Further ones are refused, and their clients look the topic up again.
+/// Maximum number of producer and consumer open requests that may wait on a core. Further requests
+/// are rejected, and their clients repeat the topic lookup.
 const MAX_OPENINGS: usize = 50_000;
 
 struct Waiter {
     client: ClientRef,
     shard: ShardId,
     opening: Opening,
-    /// When it is refused, monotonic milliseconds.
+    /// The deadline at which the open request is rejected, in monotonic milliseconds.
     until: u64,
 }
 
@@ -31,13 +33,14 @@ impl Waiter {
     }
 }
 
-/// See the module.
+/// The producers and consumers of one core that are waiting for their shard to arrive at this
+/// broker.
 #[derive(Default)]
 pub(crate) struct Waiting {
-    /// The keys of a session are in the order of its openings.
+    /// The pending open requests. Within a session, the keys sort in the order of the requests.
     openings: BTreeMap<ClientKey, Waiter>,
     shares: FixedShares<MAX_OPENINGS>,
-    /// The commands that have followed the openings.
+    /// The commands that the clients sent after their open requests.
     commands: Clients,
 }
 
@@ -50,7 +53,7 @@ impl Waiting {
             ToTopic::OpenConsumer { open, .. } => Opening::Consumer(open),
             command => {
                 self.commands.queue(cx, command);
-                // A close has cancelled the opening.
+                // A close command has cancelled the pending open request.
                 if !self.commands.is_suspended(client)
                     && let Some(waiter) = self.openings.remove(&client.key())
                 {
@@ -75,15 +78,16 @@ impl Waiting {
         self.openings.insert(client.key(), waiter);
     }
 
-    /// Sends on the clients whose shards are attached, and refuses those that have nothing more to wait for. `reroute`
-    /// gives a client of a session its new route.
+    /// Forwards the waiting clients whose shards are now attached, and rejects the clients whose
+    /// wait is futile or has timed out. `reroute` updates a client's route in its session.
     pub(crate) fn review(
         &mut self,
         cx: &mut Context,
         now: Now,
         mut reroute: impl FnMut(ClientRef, Route),
     ) {
-        // No command may still be on its way here when a route changes.
+        // First collect the commands still in the core's message queue, because none may be in
+        // transit when a route changes.
         let mut late = Vec::new();
         for message in std::mem::take(&mut cx.local) {
             match message {
@@ -123,7 +127,8 @@ impl Waiting {
             waiter.opening.topic()
         );
         let error = match cx.routing.stuck_refusal(waiter.shard) {
-            // After ServiceNotReady clients would close the connection again and again, with all topics on it.
+            // Avoid `ServiceNotReady` here: clients would repeatedly close the connection,
+            // disrupting all other topics on it.
             Some(text) => (ServerError::MetadataError, text),
             None => (ServerError::ServiceNotReady, text),
         };

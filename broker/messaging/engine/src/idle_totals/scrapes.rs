@@ -1,18 +1,22 @@
-//! Makes a scrape count each topic once. It goes over the loaded topics by name, a page in each turn, and ends with the sums of
-//! the idle ones. A topic that is unloaded behind it would count twice, and one that is loaded there not at all.
+//! Ensures that a metrics scrape counts each topic exactly once. A scrape visits the loaded topics
+//! in name order, page by page, and ends with the totals of the unloaded topics. Without
+//! correction, a topic unloaded behind the scrape's position would count twice, and a topic loaded
+//! there would be missed.
 
 use std::collections::BTreeMap;
 
 use super::Sums;
 use crate::name::split_stored;
 
-/// Scrapes that a shard follows at a time. Nothing says that one was abandoned, so newer ones push it out.
+/// Maximum number of concurrent metrics scrapes that a shard tracks. An abandoned scrape is not
+/// signaled, so newer scrapes evict it.
 const SCRAPES: usize = 4;
 
-/// What a scrape has to add to the sums of idle topics, by namespace.
+/// The adjustments that a metrics scrape must add to the totals of unloaded topics, by namespace.
 pub(crate) type Corrections = BTreeMap<String, Sums<i64>>;
 
-/// The scrapes that are between two pages, each with the name at which it continues.
+/// The metrics scrapes that are paused between two pages, each with the topic name at which it
+/// resumes.
 #[derive(Debug, Default)]
 pub(crate) struct Scrapes(Vec<(String, Corrections)>);
 
@@ -29,7 +33,8 @@ impl Scrapes {
         found.map_or_else(Corrections::new, |index| self.0.remove(index).1)
     }
 
-    /// The sums have changed by `sign` times the share of a topic. The scrapes that have passed its name take that back.
+    /// Records that the totals changed by `sign` times a topic's `share`. Scrapes that have already
+    /// passed the topic get a compensating correction.
     pub(super) fn note(&mut self, topic: &str, share: Sums, sign: i64) {
         for (_, corrections) in self.0.iter_mut().filter(|(next, _)| topic < next.as_str()) {
             let namespace = split_stored(topic).0;

@@ -1,10 +1,12 @@
-//! Groups: consumers that divide the segments of a topic among them, so that each key has one reader and its
-//! messages stay in order.
+//! Consumer groups, which divide the segments of a topic among their members so that each key has
+//! one reader and its messages stay in order.
 //!
-//! A group lives on the core of its topic. Members are identified by name, so a member that rejoins from another
-//! connection replaces itself. At the end of a turn in which members joined or left, each is sent its new share, if
-//! that has changed. A member whose connection is lost leaves at once: the others read its segments, and it gets a
-//! share again when it rejoins. In a cluster each broker has its own members here, and the names of the others.
+//! A group lives on the core of its topic. Members are identified by name, so a member that rejoins
+//! from another connection replaces itself. After members join or leave, each member whose segment
+//! assignment (share) has changed is sent the new assignment at the end of the event loop
+//! iteration. A member whose connection is lost leaves immediately: the other members take over its
+//! segments, and it gets a new assignment when it rejoins. In a cluster, each broker tracks its own
+//! members here, plus the names of the members on other brokers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,10 +22,11 @@ use crate::message::{ClientRef, ToSession};
 use crate::time::Now;
 use vela_base::invariant::broken;
 
-/// Members of a group; more are refused. Members beyond the number of segments only wait for others to leave.
+/// Maximum number of members in a consumer group; further joins are rejected. Members beyond the
+/// number of segments only wait for others to leave.
 pub(crate) const MAX_MEMBERS: usize = 1000;
 
-/// The refusal at [`MAX_MEMBERS`].
+/// Returns the error for a consumer group that has reached [`MAX_MEMBERS`].
 pub(crate) fn too_many(group: &GroupName) -> (ServerError, String) {
     let text = format!(
         "The group {} of {} has {MAX_MEMBERS} consumers, the most it may",
@@ -35,16 +38,16 @@ pub(crate) fn too_many(group: &GroupName) -> (ServerError, String) {
 #[derive(Debug)]
 struct Membership {
     client: ClientRef,
-    /// It has named the topic as a scalable one.
+    /// Whether the member addressed the topic as a scalable topic.
     is_scalable: bool,
-    /// The request that joined, until it is answered.
+    /// The id of the join request, until that request is answered.
     request_id: Option<u64>,
-    /// The share that the member was last sent.
+    /// The segment assignment that was last sent to the member.
     assigned: Option<Share>,
 }
 
 impl Membership {
-    /// Sends the member its share, which answers its join request if that is still unanswered.
+    /// Sends the member its segment assignment, which also answers a pending join request.
     fn assign(&mut self, cx: &mut Context, share: Result<Share, (ServerError, String)>) {
         let message = ToSession::Assigned {
             client: self.client,
@@ -54,7 +57,8 @@ impl Membership {
         cx.post_to_session(self.client.session, message);
     }
 
-    /// Sends the member its share, if that is new to it.
+    /// Sends the member its segment assignment if that has changed, or if its join request is
+    /// pending.
     fn update(&mut self, cx: &mut Context, share: &Share) {
         let is_known = self
             .assigned
@@ -65,7 +69,8 @@ impl Membership {
         }
     }
 
-    /// The scalable topic does not exist. A member that has joined before it was deleted is told nothing.
+    /// Rejects a pending join because the scalable topic does not exist. A member that joined
+    /// before the topic was deleted is not notified.
     fn refuse(&mut self, cx: &mut Context, group: &GroupName) {
         if self.request_id.is_some() {
             let text = format!(
@@ -76,7 +81,8 @@ impl Membership {
         }
     }
 
-    /// The member has left or was replaced. A join request that is still unanswered gets an empty share.
+    /// Ends the membership after the member left or was replaced. A pending join request is
+    /// answered with an empty assignment.
     fn end(mut self, cx: &mut Context) {
         if self.request_id.is_some() {
             self.assign(cx, Ok(Share::NOTHING));
@@ -84,19 +90,20 @@ impl Membership {
     }
 }
 
-/// The groups of the topics of one core.
+/// The consumer groups of the topics on one core.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     groups: BTreeMap<GroupName, BTreeMap<String, Membership>>,
     /// The names of the members at other brokers, sorted.
     others: BTreeMap<GroupName, Vec<String>>,
-    /// The groups to rebalance at the end of the turn.
+    /// The groups to rebalance at the end of the event loop iteration.
     changed: BTreeSet<GroupName>,
     renewals: Renewals,
 }
 
 impl Groups {
-    /// Adds a member. Answered by [`ToSession::Assigned`], at the latest when the turn ends.
+    /// Adds a member to its group. Answered by [`ToSession::Assigned`] no later than the end of the
+    /// event loop iteration.
     pub(crate) fn join(
         &mut self,
         cx: &mut Context,
@@ -147,7 +154,7 @@ impl Groups {
         }
     }
 
-    /// The largest groups of a topic, with the members at other brokers.
+    /// Returns the sizes of a topic's largest consumer groups, including members on other brokers.
     pub(crate) fn sizes(&self, topic: &str) -> GroupSizes {
         let (first, mut sizes) = (GroupName::first_of(topic), GroupSizes::default());
         let is_of_topic = |name: &&GroupName| &*name.topic == topic;
@@ -174,7 +181,8 @@ impl Groups {
         sizes
     }
 
-    /// A subscription has drained a segment, or has gone back into one.
+    /// Schedules a rebalance because a subscription has drained a segment, or was reset back into a
+    /// drained segment.
     pub(crate) fn drained_changed(&mut self, topic: &str, subscription: &str) {
         let group = GroupName {
             topic: topic.into(),
@@ -186,7 +194,7 @@ impl Groups {
         }
     }
 
-    /// The segments of a topic have changed.
+    /// Schedules a rebalance of all groups of a topic whose segment layout has changed.
     pub(crate) fn layout_changed(&mut self, topic: &str) {
         let first = GroupName::first_of(topic);
         let of_topic = self.groups.range(first..).map(|(name, _)| name);
@@ -194,7 +202,8 @@ impl Groups {
         self.changed.extend(of_topic.cloned());
     }
 
-    /// Rebalances the changed groups at the end of a turn, and notifies the members whose share has changed.
+    /// Rebalances the changed consumer groups, and notifies the members whose assignment has
+    /// changed.
     pub(crate) fn share_out(&mut self, cx: &mut Context, now: Now) {
         for name in std::mem::take(&mut self.changed) {
             let sealed = self.share_out_group(cx, &name);
@@ -205,12 +214,13 @@ impl Groups {
         }
     }
 
-    /// When [`Self::share_out`] has work although nothing has changed.
+    /// Returns the time at which [`Self::share_out`] must next run even if no group has changed.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         self.renewals.next_deadline()
     }
 
-    /// Returns the sealed segments that a stream consumer here reads alone, even while a renewal withholds them.
+    /// Rebalances one group. Returns the sealed segments that a local stream consumer reads
+    /// exclusively, even while they are temporarily withheld.
     fn share_out_group(&mut self, cx: &mut Context, name: &GroupName) -> Vec<u64> {
         let Some(group) = self.groups.get_mut(name) else {
             broken!("{name:?} has changed and does not exist");
@@ -239,7 +249,7 @@ impl Groups {
     }
 }
 
-/// The share of each member of a group, in the order of their names.
+/// Computes the segment assignment of each member of a group, in the order of member names.
 fn shares(cx: &Context, group: &GroupName, members: usize) -> Vec<Share> {
     let path = group.topic.strip_prefix("persistent://");
     let Some(scalable) = path.and_then(|path| cx.metadata.scalable_at(path)) else {

@@ -17,15 +17,16 @@ use self::scalable::ScalableTopic;
 use self::scalable::shares::Part;
 use super::name::{Domain, TopicName};
 
-/// Hashes of keys that the segments of a layout divide among them.
+/// The size of the key hash space that the segments of a layout divide among them.
 const HASHES: u32 = 1 << 16;
-/// Bytes of a segment in an answer, besides the topic's name.
+/// Estimated size of one segment in a layout response, in bytes, excluding the topic name.
 const SEGMENT_BYTES: usize = 64;
 
-/// Parses a name that may be that of a scalable topic, which becomes the ordinary name with its path.
+/// Parses a topic name, converting a scalable topic's `topic://` name to the `persistent://` name
+/// with the same path.
 ///
 /// # Errors
-/// The response for the client: the name is invalid.
+/// Returns the error for the client if the name is invalid.
 pub(super) fn ordinary(text: &str) -> Result<TopicName, (ServerError, String)> {
     let parsed = match text.strip_prefix("topic://") {
         Some(path) => TopicName::parse_public(&format!("persistent://{path}")),
@@ -42,7 +43,8 @@ pub(super) fn means_scalable(text: &str) -> bool {
     text.starts_with("topic://") && !text.ends_with("-DLQ")
 }
 
-/// The first and the last hash of one of `count` equal ranges. The last range takes the remainder.
+/// Returns the first and last hash of range `index` out of `count` equal ranges. The last range
+/// includes the remainder.
 fn equal_range(index: u32, count: u32) -> (u32, u32) {
     let width = (HASHES / count).max(1);
     let start = index.saturating_mul(width).min(HASHES - 1);
@@ -52,11 +54,12 @@ fn equal_range(index: u32, count: u32) -> (u32, u32) {
     }
 }
 
-/// The segments of an ordinary topic.
+/// The segment layout that V5 clients see for an ordinary (non-scalable) topic: one segment per
+/// partition.
 #[derive(Clone, Debug)]
 pub(super) struct Layout {
     topic: TopicName,
-    /// `None` = the topic is not partitioned.
+    /// The number of partitions; `None` if the topic is not partitioned.
     partitions: Option<u32>,
 }
 
@@ -107,7 +110,7 @@ impl Layout {
         Err((ServerError::NotAllowedError, text))
     }
 
-    /// The ordinary topic of a segment.
+    /// Returns the name of the ordinary topic or partition that backs a segment.
     fn topic_of(&self, segment: u32) -> String {
         match self.partitions {
             Some(_) => format!("{}-partition-{segment}", self.topic),
@@ -135,19 +138,20 @@ impl Layout {
     }
 }
 
-/// A group of consumers that divide the segments of a topic among them.
+/// Identifies a group of consumers that divide the segments of a topic among them.
 #[derive(Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub struct GroupName {
     /// Full name of the topic.
     pub topic: Arc<str>,
-    /// The group's subscription, or the name that consumers without one chose.
+    /// The group's subscription name, or the group name chosen by consumers that have no
+    /// subscription.
     pub subscription: String,
-    /// The group's consumers keep their positions themselves.
+    /// Whether the members are checkpoint consumers, which track their positions themselves.
     pub checkpoint: bool,
 }
 
 impl GroupName {
-    /// Sorts before all groups of a topic.
+    /// Returns a name that sorts before all groups of `topic`, for range scans.
     fn first_of(topic: &str) -> GroupName {
         GroupName {
             topic: Arc::from(topic),
@@ -160,26 +164,26 @@ impl GroupName {
 /// A consumer in a group.
 #[derive(Debug)]
 pub struct Member {
-    /// The group.
+    /// The consumer group that the consumer belongs to.
     pub group: GroupName,
-    /// The topic.
+    /// The topic that the group consumes.
     pub topic: TopicName,
     /// The consumer's name, by which the group knows it.
     pub name: String,
-    /// It has named the topic as a scalable one.
+    /// Whether the consumer addressed the topic as a scalable topic.
     pub is_scalable: bool,
 }
 
-/// The part of a layout that one member of a group reads.
+/// The segments assigned to one member of a consumer group.
 #[derive(Clone, Debug)]
 pub enum Share {
-    /// Of an ordinary topic.
+    /// The assigned partitions of an ordinary topic.
     Partitions(Stride),
-    /// Of a scalable topic.
+    /// The assigned segments of a scalable topic.
     Segments(Arc<Segments>),
 }
 
-/// Some segments of a layout.
+/// The segments of a scalable topic that are assigned to one group member.
 #[derive(Debug)]
 pub struct Segments {
     topic: Arc<ScalableTopic>,
@@ -187,14 +191,15 @@ pub struct Segments {
 }
 
 impl Share {
-    /// No segment: the member waits.
+    /// The empty assignment, for a member that is on standby.
     pub(crate) const NOTHING: Share = Share::Partitions(Stride {
         index: 1,
         members: 1,
         partitions: None,
     });
 
-    /// The share without the sealed segments that the member reads alone, and their ids; `None` if it has none.
+    /// Returns the assignment without the sealed segments that the member reads exclusively, and
+    /// the ids of those segments; `None` if there are none.
     fn without_sealed(&self) -> Option<(Share, Vec<u64>)> {
         let Share::Segments(all) = self else {
             return None;
@@ -208,7 +213,7 @@ impl Share {
         (!ids.is_empty()).then(|| (Share::Segments(Arc::new(Segments { topic, parts })), ids))
     }
 
-    /// Whether both shares name the same topics.
+    /// Returns whether both assignments cover the same segments.
     fn is(&self, other: &Share) -> bool {
         match (self, other) {
             (Share::Partitions(one), Share::Partitions(other)) => one.is(*other),
@@ -217,7 +222,8 @@ impl Share {
         }
     }
 
-    /// The share for SCALABLE_TOPIC_SUBSCRIBE_RESPONSE and SCALABLE_TOPIC_ASSIGNMENT_UPDATE.
+    /// Builds the assignment for SCALABLE_TOPIC_SUBSCRIBE_RESPONSE and
+    /// SCALABLE_TOPIC_ASSIGNMENT_UPDATE.
     pub(super) fn assignment(&self, name: &TopicName) -> proto::ScalableConsumerAssignment {
         match self {
             Share::Partitions(stride) => stride.assignment(name),
@@ -226,7 +232,8 @@ impl Share {
     }
 }
 
-/// The partitions `index`, `index + members`, `index + 2 * members`, ...
+/// A round-robin assignment of partitions to a group member: `index`, `index + members`,
+/// `index + 2 * members`, and so on.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub struct Stride {
     /// The member's index in the order of names.

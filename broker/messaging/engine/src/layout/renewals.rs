@@ -1,19 +1,23 @@
-//! When a stream group gives up its sealed segments for a moment, so that its members subscribe to them anew.
+//! Renewals: briefly withholding a stream consumer group's sealed segments, to force its members to
+//! resubscribe to them.
 //!
-//! The Java client never repeats a cumulative acknowledgment that was lost with a connection or a broker, and drops
-//! the messages that then come again. On a sealed segment no later one makes up for it, so the group would never get
-//! the children. A new consumer has no such memory. A member releases a segment only when the application has
-//! acknowledged what it got, so a group that is merely slow gets nothing twice.
+//! The Java client never resends a cumulative acknowledgment that was lost with a connection or a
+//! broker, and it drops the redelivered messages. On a sealed segment no later acknowledgment makes
+//! up for the loss, so the group would never advance to the child segments. A new consumer has no
+//! such state. A member releases a segment only after the application has acknowledged all received
+//! messages, so a group that is merely slow receives no duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::GroupName;
 
-/// The time on one sealed segment before the first renewal, milliseconds. It doubles with each.
+/// Time that a group may stay on one sealed segment before it is first forced to resubscribe, in
+/// milliseconds. The delay doubles each time.
 const FIRST_PAUSE_MS: u64 = 10_000;
 const LONGEST_PAUSE_MS: u64 = 600_000;
-/// How long the segments are withheld. Without a gap the members would be sent only the newest share.
+/// How long sealed segments are withheld, in milliseconds. Without this gap, members would be sent
+/// only the final, unchanged assignment.
 const GAP_MS: u64 = 250;
 
 #[derive(Debug)]
@@ -25,7 +29,7 @@ struct Renewal {
     watched: u64,
 }
 
-/// The groups that have sealed segments.
+/// The timers that force consumer groups with sealed segments to resubscribe.
 #[derive(Debug, Default)]
 pub(super) struct Renewals {
     groups: BTreeMap<Arc<GroupName>, Renewal>,
@@ -33,8 +37,9 @@ pub(super) struct Renewals {
 }
 
 impl Renewals {
-    /// A group has been rebalanced, and has these sealed segments. Only leaving the watched one postpones the renewal:
-    /// members and other segments can keep changing while the group is stuck there. A gap keeps its length.
+    /// Updates a group's resubscribe timer after a rebalance, given its `sealed` segments. Only
+    /// finishing the watched segment postpones the timer, because members and other segments may
+    /// keep changing while the group is stuck there. A running withholding period keeps its length.
     pub(super) fn reschedule(&mut self, group: GroupName, sealed: &[u64], now_ms: u64) {
         let before = self.groups.remove_entry(&group).map(|(name, renewal)| {
             self.deadlines.remove(&(renewal.at, name));
@@ -59,7 +64,7 @@ impl Renewals {
         self.groups.insert(name, renewal);
     }
 
-    /// Whether a group is in the gap without its sealed segments.
+    /// Returns whether the group's sealed segments are currently withheld.
     pub(super) fn withholds(&self, group: &GroupName) -> bool {
         self.groups.get(group).is_some_and(|it| it.is_withheld)
     }
@@ -68,7 +73,8 @@ impl Renewals {
         self.deadlines.first().map(|(at, _)| *at)
     }
 
-    /// A group whose gap begins or ends now.
+    /// Returns a group whose sealed segments must now be withheld or handed back, and toggles its
+    /// state.
     pub(super) fn pop_due(&mut self, now_ms: u64) -> Option<Arc<GroupName>> {
         self.next_deadline().filter(|at| *at <= now_ms)?;
         let (_, name) = self.deadlines.pop_first()?;

@@ -1,4 +1,5 @@
-//! The order and pace of a core's compactions: one pass at a time, and a bounded part of it in each millisecond.
+//! Schedules and paces a core's compactions: one pass runs at a time, with a bounded amount of work
+//! per millisecond.
 
 use std::collections::VecDeque;
 
@@ -6,17 +7,18 @@ use crate::client::ShardId;
 use crate::keys::TopicKey;
 use crate::time::Now;
 
-/// Compaction work of a core in a millisecond, in bytes. It is not saved up. An entry that costs more is paid for by a
-/// longer pause.
+/// A core's compaction budget per millisecond, in bytes. Unused budget does not accumulate. An
+/// entry that exceeds the budget causes a longer pause.
 const BUDGET: i64 = 256 << 10;
 
 #[derive(Default)]
 pub(crate) struct Compactor {
-    /// The topics that have a compaction job, each once. The first one runs.
+    /// The topics with a pending compaction, without duplicates. The first topic's compaction is
+    /// running.
     queue: VecDeque<TopicKey>,
     budget: i64,
     refilled_ms: u64,
-    /// When the first topic continues, unless it waits for the disk.
+    /// The time at which the running compaction resumes, unless it is waiting for the disk.
     resume_at: Option<u64>,
     awaits_write: bool,
     /// The broker is stopping, and waits for the logs to become quiet.
@@ -40,7 +42,8 @@ impl Compactor {
         self.pause();
     }
 
-    /// The bytes that a topic may compact now; `None` if it is not its turn.
+    /// Refills and returns the byte budget for the topic's compaction; `None` if the topic is not
+    /// first in the queue.
     pub(crate) fn budget_for(&mut self, topic: TopicKey, now: Now) -> Option<&mut i64> {
         if self.queue.front() != Some(&topic) || self.stopped {
             return None;
@@ -54,31 +57,32 @@ impl Compactor {
         Some(&mut self.budget)
     }
 
-    /// Continues when there is budget again.
+    /// Pauses the running compaction until budget is available again.
     pub(crate) fn pause(&mut self) {
         let debt = self.budget.min(0) / BUDGET;
         self.resume_at = Some(self.refilled_ms + 1 + debt.unsigned_abs());
     }
 
-    /// Continues when a write of the running topic's log has ended.
+    /// Pauses the running compaction until a write to its topic's log completes.
     pub(crate) fn await_write(&mut self) {
         self.awaits_write = true;
     }
 
-    /// The topic to poll because its pause is over.
+    /// Returns the topic to poll if its compaction's pause has ended.
     pub(crate) fn resume_due(&mut self, now: Now) -> Option<TopicKey> {
         self.resume_at.take_if(|at| *at <= now.ms)?;
         self.queue.front().copied()
     }
 
-    /// The topic to poll because a write of this shard has ended, well or not.
+    /// Returns the topic whose compaction was waiting for a write of this shard. Called when the
+    /// write succeeds or fails.
     #[inline]
     pub(crate) fn write_ended(&mut self, shard: ShardId) -> Option<TopicKey> {
         let topic = self.queue.front().filter(|topic| topic.shard == shard)?;
         std::mem::take(&mut self.awaits_write).then_some(*topic)
     }
 
-    /// Compacts no further. The next start deletes unfinished views.
+    /// Stops all compaction. Unfinished compacted views are deleted at the next startup.
     pub(crate) fn stop(&mut self) {
         self.stopped = true;
     }

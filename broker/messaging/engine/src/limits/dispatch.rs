@@ -1,8 +1,10 @@
-//! Dispatch rates of subscriptions, topics, resource groups and the broker, on persistent topics.
+//! Dispatch rate limits of subscriptions, topics, resource groups and the broker, on persistent
+//! topics.
 //!
-//! A dispatch pass gets the least that its limiters have as a budget, and all of them are charged afterwards. A
-//! subscription that has more to deliver joins the queue of the limiter that ran out. Queues are served least recently
-//! served first, so those that share a rate take turns. Only a limiter with a queue has a deadline.
+//! A dispatch pass gets the minimum of its limiters' tokens as its budget, and all the limiters are
+//! charged afterwards. A subscription that has more to deliver joins the queue of the limiter that
+//! ran out. The least recently served subscription goes first, so subscriptions that share a rate
+//! are served round-robin. Only a limiter with waiting subscriptions has a deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,11 +22,11 @@ use crate::subscription::throttle::{Budget, LimiterKey, Throttle};
 use crate::subscription::{Log, Subscription};
 use crate::time::Now;
 
-/// The dispatch rates of a core.
+/// The dispatch rate limiters of one core.
 #[derive(Default)]
 pub(crate) struct DispatchRates {
     limiters: BTreeMap<LimiterKey, Limiter>,
-    /// When to serve which queue, monotonic milliseconds.
+    /// The time at which each limiter's wait queue is served next, in monotonic milliseconds.
     due: BTreeSet<(u64, LimiterKey)>,
     last_ticket: u64,
 }
@@ -39,7 +41,7 @@ impl DispatchRates {
         self.last_ticket
     }
 
-    /// Sets the rate of a limiter. One that stays the same keeps its balance.
+    /// Sets the rate of a limiter. If the rate is unchanged, the limiter keeps its token balance.
     fn set(
         &mut self,
         key: LimiterKey,
@@ -77,7 +79,8 @@ impl DispatchRates {
         self.set(key, rate, Some(shared), now);
     }
 
-    /// What this core has charged to a group since its rate was set.
+    /// Returns the messages and bytes that this core has charged to a resource group since its rate
+    /// was set.
     pub(super) fn charged(&self, group: GroupKey) -> Rate {
         let limiter = self.limiters.get(&LimiterKey::Group(group));
         limiter.map(|limiter| limiter.charged).unwrap_or_default()
@@ -89,7 +92,8 @@ impl DispatchRates {
         }
     }
 
-    /// Removes a subscription from its queue, and its own limiter.
+    /// Removes a subscription from any limiter's wait queue, and deletes the subscription's own
+    /// limiter.
     pub(crate) fn forget(&mut self, topic: TopicKey, key: SubscriptionKey, sub: &mut Subscription) {
         if let Some(mut throttle) = sub.throttle.take() {
             self.dequeue(&mut throttle);
@@ -102,8 +106,9 @@ impl DispatchRates {
         self.remove(LimiterKey::Topic(topic));
     }
 
-    /// Sets the rates of a subscription and of its topic, and gives the subscription all limiters that apply to it.
-    /// True if it has any, or had: its next pass then finds out whether it still has to wait.
+    /// Sets the dispatch rates of a subscription and its topic, and attaches all applicable
+    /// limiters to the subscription. Returns `true` if the subscription has or had a limiter; its
+    /// next dispatch pass then decides whether it must still wait.
     pub(crate) fn configure(
         &mut self,
         (topic, key): (TopicKey, SubscriptionKey),
@@ -136,13 +141,15 @@ impl DispatchRates {
             })
         });
         throttle.limiters = limiters;
-        // The subscription leaves its queue but keeps its ticket, and so its priority when it queues again.
+        // The subscription leaves the wait queue but keeps its ticket (sequence number), and so its
+        // priority when it queues again.
         self.dequeue(throttle);
         true
     }
 
-    /// Passes the totals published to a topic on to its relative rates. Subscriptions without consumers follow too, or
-    /// they would be granted their whole backlog when one connects.
+    /// Feeds a topic's publish totals to the limiters that are relative to the publish rate.
+    /// Subscriptions without consumers are updated too, or they would be granted their whole
+    /// backlog when a consumer connects.
     pub(crate) fn follow_publishes(
         &mut self,
         topic: TopicKey,
@@ -158,7 +165,8 @@ impl DispatchRates {
         }
     }
 
-    /// The next limiter whose queue is due. The caller [releases](Self::release) from it, then [schedules](Self::schedule) it.
+    /// Returns the next limiter whose wait queue is due. The caller [releases](Self::release)
+    /// subscriptions from the limiter, then [schedules](Self::schedule) it again.
     pub(crate) fn pop_due(&mut self, now: Now) -> Option<LimiterKey> {
         self.next_deadline().filter(|at| *at <= now.ms)?;
         let (_, key) = self.due.pop_first()?;
@@ -180,7 +188,8 @@ impl DispatchRates {
         let (settings, replicates) = (&cx.settings, sub.is_replicator());
         if !settings.dispatch_throttling_on_non_backlog_consumer_enabled && !replicates {
             let unread = log.state.ledgers.entries_between(sub.read, log.confirmed);
-            // The ledgers that a view stands for may be gone. It counts whole until it is read.
+            // The ledgers covered by the compacted view may be deleted, so count the whole view as
+            // unread until it has been read.
             let view = log
                 .view
                 .filter(|view| sub.read < view.last && sub.reads_compacted());
@@ -211,7 +220,8 @@ impl DispatchRates {
         });
     }
 
-    /// Charges what a pass has delivered, and queues the subscription if it has more. True if it may continue at once.
+    /// Charges a dispatch pass's deliveries to the limiters, and queues the subscription if it has
+    /// more to deliver. Returns `true` if the subscription may continue immediately.
     pub(crate) fn end_pass(
         &mut self,
         throttle: &mut Throttle,
@@ -239,8 +249,8 @@ impl DispatchRates {
         !self.enqueue(throttle, whose, now)
     }
 
-    /// Puts a subscription into the queue of the first limiter that holds it. False if none does: another core has
-    /// raised a shared rate since the pass began.
+    /// Queues a subscription at the first limiter that throttles it. Returns `false` if none does,
+    /// because another core has raised a shared rate since the dispatch pass began.
     fn enqueue(
         &mut self,
         throttle: &mut Throttle,
@@ -276,7 +286,8 @@ impl DispatchRates {
         }
     }
 
-    /// Gives a limiter with a queue its deadline, unless it has one.
+    /// Sets the deadline of a limiter that has waiting subscriptions, unless a deadline is already
+    /// set.
     pub(crate) fn schedule(&mut self, key: LimiterKey, now: Now) {
         if let Some(limiter) = self.limiters.get_mut(&key)
             && limiter.due_ms.is_none()
@@ -288,7 +299,7 @@ impl DispatchRates {
         }
     }
 
-    /// Takes the first subscription out of a queue, if there are tokens for it.
+    /// Dequeues the first subscription waiting at a limiter, if tokens are available for it.
     pub(crate) fn release(
         &mut self,
         key: LimiterKey,
@@ -302,7 +313,8 @@ impl DispatchRates {
         }
     }
 
-    /// Does a subscription wait where nothing would ever serve it?
+    /// Returns whether a subscription is marked as throttled, but no queue or timer would ever
+    /// resume it. Used by audits.
     pub(crate) fn has_lost(&self, sub: &Subscription) -> bool {
         let Some(throttle) = &sub.throttle else {
             return false;

@@ -11,27 +11,30 @@ use crate::keys::{SubscriptionKey, TopicKey};
 use crate::metadata::{DispatchRate, Rate};
 use crate::time::Now;
 
-/// The shortest wait, milliseconds: a high rate is served in batches, not with a turn for each message.
+/// Minimum wait for tokens, in milliseconds, so that a high rate is served in batches instead of
+/// waking up for each message.
 const MIN_WAIT_MS: u64 = 10;
-/// The longest wait for a rate that publishes add to, milliseconds.
+/// Maximum wait for tokens when the rate is relative to the publish rate, in milliseconds.
 const RELATIVE_WAIT_MS: u64 = 100;
-/// Cores draw on a shared rate in portions. One outlasts the step in which tokens appear: the rest of a step would go
-/// to the core that wakes first.
+/// Cores take tokens from a shared rate in this many portions per second. A portion must last
+/// longer than one token refill step, or the rest of a step would go to whichever core wakes first.
 const PORTIONS_PER_SECOND: u64 = 50;
 const _: () = assert!(PORTIONS_PER_SECOND * STEP < SECOND);
 
 enum Tokens {
-    /// Of a topic or a subscription.
+    /// Token buckets owned by one topic or subscription.
     Own {
-        /// Messages and bytes.
+        /// The token buckets for messages and for bytes.
         buckets: [Option<PeriodBucket>; 2],
-        /// The topic's totals when they were last added to a relative rate.
+        /// The topic's publish totals when they were last credited to a rate that is relative to
+        /// the publish rate.
         published: Option<Rate>,
     },
-    /// Of the broker or a resource group: all cores draw on them.
+    /// Token buckets of the broker or a resource group, shared by all cores.
     Shared {
         rate: Arc<SharedRate>,
-        /// What this core has paid for and waited for, and may take whatever the balance is.
+        /// Tokens that this core has prepaid and waited for, and may use regardless of the shared
+        /// balance.
         reserved: Rate,
     },
 }
@@ -39,18 +42,20 @@ enum Tokens {
 pub(super) struct Limiter {
     pub(super) rate: DispatchRate,
     tokens: Tokens,
-    /// Subscriptions that wait, by their tickets. Each is in one queue at most.
+    /// The waiting subscriptions, ordered by ticket (least recently served first). A subscription
+    /// is in at most one queue.
     pub(super) queue: BTreeMap<u64, (TopicKey, SubscriptionKey)>,
     /// When the queue is served, monotonic milliseconds.
     pub(super) due_ms: Option<u64>,
-    /// Bytes ran out last, not messages.
+    /// Whether the byte limit, rather than the message limit, was the last to be exhausted.
     pub(super) out_of_bytes: bool,
-    /// What this core has taken of shared tokens.
+    /// The shared tokens that this core has consumed.
     pub(super) charged: Rate,
 }
 
 impl Limiter {
-    /// A limiter with tokens of its own, or with those that cores share.
+    /// Creates a limiter that uses the `shared` tokens if given, and its own token buckets
+    /// otherwise.
     pub(super) fn new(rate: DispatchRate, shared: Option<Arc<SharedRate>>, now: Now) -> Limiter {
         let Rate { messages, bytes } = rate.limit;
         let bucket =
@@ -75,7 +80,8 @@ impl Limiter {
         }
     }
 
-    /// Takes in the totals of what was published to the topic. A relative rate is granted their growth.
+    /// Updates the topic's publish totals. A limiter that is relative to the publish rate is
+    /// credited with their increase.
     pub(super) fn follow(&mut self, totals: Rate, now: Now) {
         if self.rate.relative
             && let Tokens::Own { buckets, published } = &mut self.tokens
@@ -90,7 +96,8 @@ impl Limiter {
         }
     }
 
-    /// What the subscription with this ticket may take now: nothing while one waits that was served longer ago.
+    /// Returns the tokens available to the subscription with this `ticket`: none while a less
+    /// recently served subscription is waiting.
     pub(super) fn available(&mut self, ticket: u64, now: Now) -> Rate {
         let first = self.queue.keys().next();
         if first.is_some_and(|first| *first < ticket) {
@@ -120,7 +127,7 @@ impl Limiter {
         }
     }
 
-    /// Does the subscription with this ticket have to wait?
+    /// Returns whether the subscription with this `ticket` must wait for tokens.
     pub(super) fn holds(&mut self, ticket: u64, now: Now) -> bool {
         let available = self.available(ticket, now);
         available.messages == 0 || available.bytes == 0
@@ -145,7 +152,7 @@ impl Limiter {
         }
     }
 
-    /// What a core gets of a shared rate for each wait.
+    /// Returns the tokens that a core takes from a shared rate after each wait.
     fn portion(&self) -> Rate {
         Rate {
             messages: self.rate.limit.messages.div_ceil(PORTIONS_PER_SECOND),
@@ -153,7 +160,8 @@ impl Limiter {
         }
     }
 
-    /// The portion that [`begin_wait`](Self::begin_wait) has paid for may be taken.
+    /// Makes available the portion of shared tokens that [`begin_wait`](Self::begin_wait) has
+    /// prepaid.
     pub(super) fn end_wait(&mut self) {
         let portion = self.portion();
         if let Tokens::Shared { reserved, .. } = &mut self.tokens {
@@ -161,8 +169,9 @@ impl Limiter {
         }
     }
 
-    /// Milliseconds until the queue is to be served, at least 1. The next portion of a shared rate is paid for now, so
-    /// a core that begins to wait later waits for it too: cores take turns.
+    /// Returns the milliseconds until the wait queue should be served, at least 1. The next portion
+    /// of a shared rate is prepaid now, so a core that starts waiting later queues behind this
+    /// core.
     pub(super) fn begin_wait(&mut self, now: Now) -> u64 {
         let portion = self.portion();
         let wait = match &mut self.tokens {

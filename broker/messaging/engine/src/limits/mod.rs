@@ -27,7 +27,7 @@ use crate::time::Now;
 
 const NANOS_PER_MS: u64 = 1_000_000;
 
-/// The monotonic time in the unit of the rate limiters.
+/// Returns the monotonic time in nanoseconds, the unit of the rate limiters.
 pub(crate) fn nanos(now: Now) -> u64 {
     now.ms.saturating_mul(NANOS_PER_MS)
 }
@@ -36,7 +36,8 @@ pub(crate) fn nanos(now: Now) -> u64 {
 #[derive(Default, Debug)]
 pub(crate) struct Jobs(Arc<()>);
 
-/// One running job. Dropping it ends the count, so a job that is deleted with its topic cannot leak.
+/// An RAII guard that counts one running job. Dropping it decrements the count, so a job deleted
+/// with its topic cannot leak.
 #[derive(Debug)]
 pub(crate) struct JobGuard {
     _counted: Arc<()>,
@@ -61,17 +62,20 @@ pub(crate) struct CoreLimits {
     pub(crate) unacked: CoreUnacked,
     pub(crate) compactor: Compactor,
     pub(crate) wanted: WantedQueue,
-    /// Subscriptions that have a timer for delayed messages. They share the memory for delivery times.
+    /// Number of subscriptions that have a timer for delayed messages. These subscriptions share
+    /// the memory for delivery times.
     pub(crate) delayed_subscriptions: usize,
     /// Subscriptions whose next dispatch pass frees delayed entries, if memory is short by then.
     pub(crate) dispensable: BTreeSet<(TopicKey, SubscriptionKey)>,
-    /// Whether the account was [pressed](crate::subscription::memory::is_pressed) at its last check.
+    /// Whether memory was [under pressure](crate::subscription::memory::is_pressed) at the last
+    /// check.
     pub(crate) is_memory_pressed: bool,
     pub(crate) expiry_searches: Jobs,
     pub(crate) quota_searches: Jobs,
     pub(crate) deletions: Jobs,
     pub(crate) snapshots: Jobs,
-    /// Topics of any shard that a limit has released. They are polled before the turn ends.
+    /// Topics of any shard that are no longer blocked by a limit. They are polled before the event
+    /// loop iteration ends.
     pub(crate) released: Vec<TopicKey>,
 }
 
@@ -105,7 +109,8 @@ impl CoreLimits {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Applies the rates of the broker and of resource groups. A rate that is raised releases its connections at once.
+    /// Applies the rate limits of the broker and of resource groups. Raising a rate resumes its
+    /// throttled connections immediately.
     pub(crate) fn configure(&mut self, cx: &mut Context, now: Now) {
         self.publish.configure_broker(cx, now);
         let (limit, shared) = (
@@ -120,7 +125,7 @@ impl CoreLimits {
         self.release_unacked();
     }
 
-    /// The key of a resource group, which this core knows from now on.
+    /// Returns the key of a resource group, registering the group on this core if it is new.
     pub(crate) fn group(&mut self, cx: &mut Context, name: &str, now: Now) -> GroupKey {
         self.publish.find_group(name).unwrap_or_else(|| {
             let group = self.publish.add_group(name, self.rates.group(name));
@@ -137,7 +142,7 @@ impl CoreLimits {
             .set_shared(LimiterKey::Group(group), rates.dispatch, shared, now);
     }
 
-    /// The counters of the groups whose rates this core has used.
+    /// Returns the usage counters of the resource groups whose rate limits this core has used.
     pub(crate) fn group_usage(&self) -> Vec<(String, GroupUsage)> {
         let groups = self.publish.groups().into_iter().map(|(name, key)| {
             let (published, sent) = (self.publish.charged(key), self.dispatch.charged(key));
@@ -156,7 +161,8 @@ impl CoreLimits {
             .collect()
     }
 
-    /// Takes what other brokers have used out of a group's tokens, but leaves this broker an equal share of the rate.
+    /// Deducts other brokers' usage from a resource group's tokens, but always leaves this broker
+    /// an equal share of the rate.
     pub(crate) fn charge_group(&self, charge: &GroupCharge, now: Now) {
         let (publish, dispatch) = (
             self.rates.group(&charge.group),
@@ -175,7 +181,8 @@ impl CoreLimits {
         }
     }
 
-    /// Releases the topics whose subscriptions the broker's limit of unacknowledged messages has stopped.
+    /// Resumes the topics whose subscriptions were blocked by the broker's limit on unacknowledged
+    /// messages.
     pub(crate) fn release_unacked(&mut self) {
         self.released.extend(self.unacked.stopped());
     }

@@ -1,8 +1,10 @@
-//! Publish rates of the broker and of resource groups, and the rules that they share with a topic's own rate.
+//! Publish rate limits of the broker and of resource groups, and the logic that they share with
+//! topic-level limits.
 //!
-//! A publish that has been read is charged in full and proceeds. A balance at zero or below holds its connection until
-//! the debt is paid. Holds and releases come in pairs, one ticket for each connection and limiter, so the late release
-//! of an earlier burst never clears a newer hold.
+//! A publish that has been read is always charged in full and proceeds. If the token balance drops
+//! to zero or below, the connection is throttled until the debt is paid. Throttling and resuming
+//! are paired by one ticket per connection and limiter, so a late resume from an earlier burst
+//! never clears newer throttling.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,19 +19,20 @@ use crate::message::SessionRef;
 use crate::metadata::Rate;
 use crate::time::Now;
 
-/// Connections that one limiter releases within a millisecond. They are charged when their publishes arrive, so any
-/// excess is paid back as debt.
+/// Maximum number of connections that one limiter resumes per millisecond. Their publishes are
+/// charged on arrival, so any excess becomes debt.
 pub(crate) const RELEASES_PER_TICK: usize = 64;
 
 type SharedLimiter = RateLimiter<Arc<SharedRate>, SessionRef>;
 
-/// When a limiter can release its next connection, if it holds any.
+/// Returns the time at which a limiter can resume its next throttled connection, if it has any.
 fn deadline<P: Pace>(limiter: &mut RateLimiter<P, SessionRef>, now: Now) -> Option<u64> {
     let wait = limiter.wait(nanos(now))?;
     Some(now.ms + wait.div_ceil(NANOS_PER_MS).max(1))
 }
 
-/// Charges a publish. If that holds the connection, returns when [`release`] is due.
+/// Charges a publish to a limiter. If that throttles the connection, returns the time at which
+/// [`release`] must be called.
 #[inline]
 pub(crate) fn charge<P: Pace>(
     limiter: &mut RateLimiter<P, SessionRef>,
@@ -43,7 +46,8 @@ pub(crate) fn charge<P: Pace>(
     Some(deadline(limiter, now).unwrap_or(now.ms + 1))
 }
 
-/// Releases up to `most` connections that the balance suffices for. If others remain, returns when to call again.
+/// Resumes up to `most` throttled connections, as the token balance allows. If others remain,
+/// returns the time to call again.
 pub(crate) fn release<P: Pace>(
     limiter: &mut RateLimiter<P, SessionRef>,
     cx: &mut Context,
@@ -57,13 +61,15 @@ pub(crate) fn release<P: Pace>(
     deadline(limiter, now)
 }
 
-/// The shared publish rates, as one core sees them.
+/// One core's view of the publish rate limiters of the broker and of resource groups.
 pub(crate) struct PublishRates {
     broker: SharedLimiter,
-    /// The name and the limiter of each group, and what this core has charged to it.
+    /// For each resource group: its name, its limiter, and the traffic that this core has charged
+    /// to it.
     groups: Table<GroupKey, (String, SharedLimiter, Rate)>,
     group_names: BTreeMap<String, GroupKey>,
-    /// When to release the connections of a group's limiter, or of the broker's; monotonic milliseconds.
+    /// When to resume throttled connections, in monotonic milliseconds, for a resource group's
+    /// limiter or (`None`) the broker's limiter.
     due: BTreeSet<(u64, Option<GroupKey>)>,
 }
 
@@ -143,7 +149,7 @@ impl PublishRates {
         }
     }
 
-    /// Releases the connections whose debt is paid.
+    /// Resumes the throttled connections whose rate limiter has tokens again.
     pub(crate) fn release_due(&mut self, cx: &mut Context, now: Now) {
         while let Some(&(at, group)) = self.due.first()
             && at <= now.ms
@@ -162,7 +168,8 @@ impl PublishRates {
             .extend(release(limiter, cx, reason, most, now).map(|at| (at, group)));
     }
 
-    /// What this core has charged to a group, if that has a rate.
+    /// Returns the traffic that this core has charged to a resource group, or zero if the group has
+    /// no publish rate.
     pub(super) fn charged(&self, group: GroupKey) -> Rate {
         let (_, limiter, charged) = &self.groups[group];
         let rate = limiter.shared();
@@ -176,7 +183,8 @@ impl PublishRates {
         &self.groups[group].0
     }
 
-    /// The exhausted part of a group's rate, or of the broker's, for a diagnosis.
+    /// Returns the exhausted publish limit of a resource group, or of the broker if `group` is
+    /// `None`, for diagnosis.
     pub(crate) fn usage(&self, group: Option<GroupKey>, now: Now) -> Option<Usage> {
         let rate = group
             .map_or(&self.broker, |key| &self.groups[key].1)

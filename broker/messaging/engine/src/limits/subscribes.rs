@@ -1,5 +1,5 @@
-//! The subscribe rate: how often one consumer may subscribe to a persistent topic. Each time, it is sent again what it
-//! had not acknowledged, so a consumer that reconnects in a loop is costly.
+//! The subscribe rate limit: how often one consumer may subscribe to a persistent topic. Each
+//! subscribe redelivers the consumer's unacknowledged messages, so a reconnect loop is expensive.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,10 +8,12 @@ use crate::lapses::{Lapse, Lapses};
 use crate::metadata::SubscribeRate;
 use crate::time::Now;
 
-/// Consumers whose attempts a core counts. Beyond that, the one whose period ends first is forgotten.
+/// Maximum number of consumers whose subscribe attempts a core tracks. Beyond that, the consumer
+/// whose period ends first is evicted.
 const MAX_COUNTED: usize = 65_536;
 
-/// Attempts of consumers in their running periods. A consumer is known by a hash, so its name takes no memory.
+/// The subscribe attempts of each consumer in its current period. Consumers are keyed by hash, so
+/// their names use no memory.
 #[derive(Default)]
 pub(crate) struct SubscribeRates {
     counts: BTreeMap<u64, u64>,
@@ -20,7 +22,8 @@ pub(crate) struct SubscribeRates {
 }
 
 impl SubscribeRates {
-    /// Counts an attempt; false if it is one too many. With another period the count begins anew.
+    /// Counts a subscribe attempt, and returns `false` if it exceeds the rate. Changing the period
+    /// restarts the count.
     pub(crate) fn admit(
         &mut self,
         consumer: impl Hash,

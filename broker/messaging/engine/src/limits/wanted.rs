@@ -1,4 +1,5 @@
-//! The replicators of a core that want a reader, until the pump fetches them.
+//! The queue of a core's replicators that have entries to send, until the replication sender (pump)
+//! fetches them.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +7,8 @@ use crate::admin::replication::Wanted;
 use crate::admin::{Answer, Responder};
 use crate::context::Context;
 
-/// Replicators that wait to be fetched. Further ones ask again later.
+/// Maximum number of replicators queued for the replication sender. Further replicators retry
+/// later.
 const MAX_WANTED: usize = 4096;
 
 #[derive(Default)]
@@ -20,7 +22,7 @@ impl WantedQueue {
         self.waiting.len() >= MAX_WANTED
     }
 
-    /// False if there is no room.
+    /// Queues a replicator. Returns `false` if the queue is full.
     pub(crate) fn add(&mut self, wanted: Wanted) -> bool {
         let has_room = !self.is_full();
         if has_room {
@@ -29,14 +31,15 @@ impl WantedQueue {
         has_room
     }
 
-    /// Takes the pump's request. An earlier one that still waits gets an empty answer.
+    /// Registers the replication sender's long-poll request. An earlier request that is still
+    /// pending gets an empty response.
     pub(crate) fn fetch(&mut self, cx: &mut Context, responder: Responder) {
         if let Some(earlier) = self.fetcher.replace(responder) {
             cx.answer(earlier, Answer::Wanted(Vec::new()));
         }
     }
 
-    /// Answers that request, if any replicator waits.
+    /// Answers the replication sender's pending request, if any replicator is queued.
     #[inline]
     pub(crate) fn end_turn(&mut self, cx: &mut Context) {
         if !self.waiting.is_empty()

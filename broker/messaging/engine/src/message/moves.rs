@@ -4,22 +4,25 @@ use std::any::Any;
 
 use super::{CoreId, SessionRef, ToSession};
 
-/// Something that travels with a session, and that only its sender and its receiver understand.
+/// An opaque value that travels with a moving session. Only its sender and its receiver know the
+/// concrete type.
 pub type Parcel = Box<dyn Any + Send>;
 
-/// The steps of a move, in their order.
+/// The protocol steps for moving a session to another core, in order.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum Move {
-    /// From the old core to every core: keep your messages to the session.
+    /// From the old core to every core: buffer all further messages to the session.
     Pause { session: SessionRef, from: CoreId },
-    /// The answer. The core has handled all commands of the session, and its messages to it precede this one.
+    /// The response to `Pause`. The sending core has handled all of the session's commands, and its
+    /// earlier messages to the session precede this one.
     Paused(SessionRef),
-    /// To the new core, when all have answered: the session itself.
+    /// To the new core, after all cores have paused: the session itself.
     Arrive(Parcel),
-    /// From the new core to every other one: send your messages here.
+    /// From the new core to every other core: send the session's messages to core `on` from now on.
     Arrived { session: SessionRef, on: CoreId },
-    /// From its last core to every core: the session has ended, and all its SENDs are answered.
+    /// From the session's last core to every core: the session has ended, and all its SENDs are
+    /// answered.
     Ended(SessionRef),
 }
 

@@ -22,32 +22,34 @@ pub(crate) fn is_reserved_subscription(name: &str) -> bool {
 /// A PRODUCER command.
 #[derive(Debug)]
 pub struct OpenProducer {
-    /// The topic.
+    /// The topic to publish to.
     pub topic: TopicName,
-    /// Request to answer.
+    /// The id of the request to answer.
     pub request_id: u64,
-    /// The client's name for it; absent = the broker makes one.
+    /// The producer name chosen by the client; if `None`, the broker generates one.
     pub name: Option<String>,
     /// Rises with every reconnect of the client.
     pub epoch: u64,
-    /// How it shares the topic.
+    /// The producer's access mode.
     pub access: AccessMode,
     /// The topic's epoch when the producer last had exclusive access.
     pub topic_epoch: Option<u64>,
     /// The producer promises to encrypt its messages.
     pub encrypted: bool,
-    /// The client's user chose the name.
+    /// Whether the application chose the producer name, rather than reusing a generated name.
     pub user_named: bool,
-    /// A C++ client reconnects with a generated name. If it has had no receipt yet, it numbers its next messages from the broker's
-    /// last sequence id on, although its pending ones have those ids.
+    /// Whether this is a C++ client reconnecting with a generated name. If it has had no receipt
+    /// yet, it restarts numbering from the broker's last sequence id, although its pending messages
+    /// already use those ids.
     pub renumbers: bool,
-    /// The Go client may send a delayed message behind a batch with higher ids.
+    /// Whether this is the Go client, which may send a delayed message after a batch with higher
+    /// sequence ids.
     pub delays_late: bool,
-    /// Kept for statistics.
+    /// The producer's metadata, kept for statistics.
     pub metadata: Vec<(String, String)>,
     /// `host:port` of the client.
     pub address: String,
-    /// Wall clock when it asked, milliseconds since 1970.
+    /// Time of the PRODUCER request, in milliseconds since the Unix epoch.
     pub asked_ms: u64,
     /// The topic may be created.
     pub create: bool,
@@ -60,7 +62,8 @@ pub struct OpenProducer {
 }
 
 impl OpenProducer {
-    /// Whether it is the replicator of a Vela, and has this key in its metadata.
+    /// Returns whether the producer is a replicator of another Vela cluster, and has `key` in its
+    /// metadata.
     pub(crate) fn offers(&self, key: &str) -> bool {
         self.has_stamps() && self.metadata.iter().any(|it| it.0 == key)
     }
@@ -73,11 +76,13 @@ impl OpenProducer {
 /// How the replicator of another cluster identifies its entries, in receipts and for deduplication.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum Replicator {
-    /// By the name and sequence id of the original producer.
+    /// Entries are identified by the name and sequence id of the original producer.
     BySequenceId,
-    /// By the position in the source cluster: its CONNECT has `supports_repl_dedup_by_lid_and_eid`.
+    /// Entries are identified by their position in the source cluster. The replicator's CONNECT
+    /// sets `supports_repl_dedup_by_lid_and_eid`.
     ByPosition,
-    /// By that position and the [stamp](vela_codec::replication) of its ledger: the source is a Vela.
+    /// By the source position and the [stamp](vela_codec::replication) of its ledger. Only Vela
+    /// source clusters use this.
     ByStamp,
 }
 
@@ -92,45 +97,48 @@ impl Replicator {
 /// The schema of a producer or consumer that is being opened.
 #[derive(Debug)]
 pub enum OpenSchema {
-    /// The client sent none, or one that takes whatever the topic has.
+    /// The client sent no schema, or a schema that accepts whatever the topic has.
     Absent,
     /// The registry has yet to check this schema.
     Given(Schema),
-    /// The registry has accepted the schema: its version, if it is stored under one.
+    /// The registry has accepted the schema. Holds the schema version, if it is stored under one.
     Decided(Option<u64>),
 }
 
-/// How a Key_Shared consumer wants keys to be shared out, or which keys an Exclusive one wants at all.
+/// The key distribution that a Key_Shared consumer requests, or the hash ranges that an Exclusive
+/// consumer wants to receive.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct KeySharedMeta {
     /// The consumer names its own ranges; otherwise the broker divides the hashes.
     pub sticky: bool,
     /// Messages of a key may be delivered out of order while its consumer changes.
     pub allow_out_of_order: bool,
-    /// The ranges are all buckets of a segment, and the broker deals them out: `entryBucketDispatch`.
+    /// Whether the ranges are all key buckets of a segment, which the broker distributes among
+    /// consumers (`entryBucketDispatch`).
     pub buckets: bool,
-    /// Ranges of hashes, both ends included. An Exclusive consumer that names any, in whatever mode, is sent only what lies in them.
+    /// Inclusive hash ranges. An Exclusive consumer that specifies ranges, in any mode, receives
+    /// only messages within them.
     pub ranges: Vec<(i32, i32)>,
 }
 
 /// A SUBSCRIBE command.
 #[derive(Debug)]
 pub struct OpenConsumer {
-    /// The topic.
+    /// The topic to consume from.
     pub topic: TopicName,
-    /// Request to answer.
+    /// The id of the request to answer.
     pub request_id: u64,
-    /// The subscription.
+    /// The subscription's name.
     pub subscription: String,
-    /// How messages are shared out.
+    /// The subscription type.
     pub sub_type: SubType,
-    /// What a Key_Shared consumer said about keys.
+    /// The key distribution options that the consumer sent.
     pub key_shared: Option<KeySharedMeta>,
-    /// The client's name for it, possibly empty.
+    /// The consumer name chosen by the client, possibly empty.
     pub name: String,
-    /// 0 is served first.
+    /// The consumer's priority level; 0 is the highest priority.
     pub priority: i32,
-    /// A cursor that outlives its consumers.
+    /// Whether the subscription is durable, so that its cursor outlives its consumers.
     pub durable: bool,
     /// Where a non-durable cursor starts: ledger, entry. `None` = latest.
     pub start: Option<Position>,
@@ -142,7 +150,7 @@ pub struct OpenConsumer {
     pub create_topic: bool,
     /// The subscription may be created.
     pub create_subscription: bool,
-    /// Kept with a new subscription.
+    /// The properties to store if the subscription is created.
     pub properties: Vec<(String, String)>,
     /// The redelivery epoch of Exclusive consumers.
     pub epoch: Option<u64>,
@@ -150,7 +158,7 @@ pub struct OpenConsumer {
     pub metadata: Vec<(String, String)>,
     /// `host:port` of the client, for statistics.
     pub address: String,
-    /// Consumers that its connection has already.
+    /// Number of consumers that the connection already has.
     pub siblings: u32,
     /// Protocol version of the client.
     pub version: i32,
@@ -168,6 +176,7 @@ pub struct OpenConsumer {
     pub expires_chunks: bool,
     /// The subscription is to be replicated to the other clusters of its topic.
     pub replicate: bool,
-    /// The consumer is this broker's pump, and the subscription is a replicator.
+    /// Whether the consumer is this broker's replication sender (pump), reading a replicator's
+    /// cursor.
     pub is_pump: bool,
 }

@@ -1,9 +1,9 @@
-//! What the parts of a core hand over when they need other brokers.
+//! Messages to a core's cluster component, for work that involves other brokers.
 
 use super::{ListScope, SessionRef, ShardId, ToShard};
 use crate::admin::calls::Outcome;
 
-/// A LOOKUP whose shard is moving, or has no owner that answers.
+/// A LOOKUP request that must wait because its shard is moving or has no reachable owner.
 #[derive(Debug)]
 pub struct OwnerLookup {
     /// The session that asked.
@@ -12,15 +12,15 @@ pub struct OwnerLookup {
     pub request_id: u64,
     /// The topic's shard.
     pub shard: ShardId,
-    /// The client's listener.
+    /// The advertised listener name that the client requested.
     pub listener: String,
 }
 
-/// A message to a core's part in the cluster.
+/// A message to the core's cluster component, which handles work that involves other brokers.
 #[derive(Debug)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum ForPeers {
-    /// A lookup that has to wait.
+    /// A lookup that must wait for its shard to have an owner.
     Lookup(OwnerLookup),
     /// A question about a topic whose shard this broker does not have.
     Shard(ToShard),
@@ -30,7 +30,7 @@ pub enum ForPeers {
         session: SessionRef,
         scope: ListScope,
     },
-    /// The same for a new watcher, which is told the changes from that list on.
+    /// Like `List`, for a new topic list watcher, which then receives all changes after that list.
     Watch {
         session: SessionRef,
         namespace: String,

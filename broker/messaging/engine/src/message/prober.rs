@@ -3,15 +3,16 @@
 use super::{CoreId, Route};
 use crate::keys::OutletKey;
 
-/// Who asks whether a peer is alive.
+/// The requester of a liveness probe, which checks whether a client is still connected.
 #[derive(Copy, Clone, Debug)]
 pub enum Prober {
-    /// A topic, with the id and the route for its answer. The connection is closed unless the peer answers in time.
+    /// A topic, with the probe id and the route for the result. The connection is closed unless the
+    /// client responds in time.
     Topic(u64, Route),
-    /// The pool of output on this core. It waits for as long as the peer takes.
+    /// The output memory pool of this core. This probe has no timeout.
     OutputPool(CoreId, OutletRef),
 }
 
-/// A connection in a pool of output.
+/// An opaque reference to a connection's entry in a core's output memory pool.
 #[derive(Copy, Clone, Debug)]
 pub struct OutletRef(pub(crate) OutletKey);

@@ -1,4 +1,4 @@
-//! What messages about transactions carry.
+//! The payloads of engine messages about transactions.
 
 use super::AckedId;
 use crate::admin::Answer;
@@ -8,34 +8,35 @@ use crate::name::TopicName;
 /// The transaction that a SEND names.
 #[derive(Debug)]
 pub struct NamedTransaction {
-    /// The transaction.
+    /// The id of the transaction that the SEND belongs to.
     pub txn: TxnId,
-    /// The role whose transaction it has to be; `None`: any.
+    /// The role that must own the transaction; `None` allows any role.
     pub role: Option<String>,
 }
 
 /// An ACK in a transaction.
 #[derive(Debug)]
 pub struct TransactionalAck {
-    /// The transaction.
+    /// The id of the transaction that the ACK belongs to.
     pub txn: TxnId,
-    /// The role whose transaction it has to be; `None`: any.
+    /// The role that must own the transaction; `None` allows any role.
     pub role: Option<String>,
-    /// Each with the size of its batch as the client states it; 0 if it does not.
+    /// The acknowledged ids, each with its batch size as stated by the client, or 0 if not stated.
     pub ids: Vec<(AckedId, u32)>,
-    /// It acknowledges everything up to its id.
+    /// Whether this is a cumulative acknowledgment.
     pub cumulative: bool,
 }
 
-/// The answer for a [`Caller::Topic`](crate::admin::Caller::Topic), with its fields.
+/// The response to a transaction request that a topic sent, with the fields of its
+/// [`Caller::Topic`](crate::admin::Caller::Topic).
 #[derive(Debug)]
 pub struct TopicAnswer {
     /// The topic that has asked.
     pub topic: TopicName,
-    /// The transaction.
+    /// The id of the transaction that the request was about.
     pub txn: TxnId,
-    /// The topic that answers, unless it is the coordinator.
+    /// The participating topic that responded; `None` if the coordinator responded.
     pub participant: Option<String>,
-    /// The answer.
+    /// The response to the transaction request.
     pub answer: Box<Answer>,
 }

@@ -9,9 +9,9 @@ use crate::name::TopicName;
 /// A topic that is being deleted, or its new partitions until they have their subscriptions.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClosedTopic {
-    /// The name, without a partition.
+    /// The topic's name, without a partition suffix.
     pub topic: TopicName,
-    /// The first closed partition; -1 closes the name itself too.
+    /// The index of the first closed partition; -1 also closes the topic's base name.
     pub from: i64,
 }
 
@@ -25,7 +25,7 @@ impl ClosedTopic {
     }
 }
 
-/// What a core keeps of an intent.
+/// A core's cached summary of a running multi-step admin operation (intent).
 #[derive(Clone, Debug)]
 pub(super) struct KnownIntent {
     id: String,
@@ -41,13 +41,15 @@ impl KnownIntent {
     }
 }
 
-/// How a fenced request names its intent. All calls on a topic have the same key.
+/// Returns the id by which a fenced request refers to its admin operation (intent). The id includes
+/// a checksum of the value, because all operations on a topic share one key.
 pub fn intent_id(key: &str, value: &[u8]) -> String {
     format!("{key}{:08x}", crc32c::crc32c(value))
 }
 
 impl Metadata {
-    /// Whether a request is a step of an intent that has ended, or that this core has not seen yet.
+    /// Returns whether a request must be rejected because its admin operation (intent) has ended,
+    /// or is not known to this core yet.
     pub(crate) fn fences(&self, intent: Option<&str>) -> bool {
         intent.is_some_and(|id| self.intents.values().all(|it| it.id != id))
     }
@@ -59,12 +61,12 @@ impl Metadata {
         own.map(|closed| closed.from).min()
     }
 
-    /// The refusal for a topic that is being deleted, if it is.
+    /// Returns the error message for clients if the topic is being deleted.
     pub(crate) fn being_deleted(&self, name: &TopicName) -> Option<String> {
         (self.closed_from(name)? < 0).then(|| format!("Topic {name} is being deleted: come again"))
     }
 
-    /// The topics that are getting more partitions.
+    /// Returns the topics whose partition count is being increased.
     pub(crate) fn growing(&self) -> Vec<TopicName> {
         let all = self.intents.values().flat_map(|it| &it.closed);
         all.filter(|it| it.from >= 0)
@@ -72,7 +74,8 @@ impl Metadata {
             .collect()
     }
 
-    /// Why a client cannot open or create a topic just now, if it cannot.
+    /// Returns the error message for clients if the topic is being created or deleted, and so
+    /// cannot be opened now.
     pub(crate) fn closed(&self, name: &TopicName) -> Option<String> {
         let created = || format!("Topic {name} is being created: come again");
         (self.closed_from(name)? <= i64::from(name.partition()))

@@ -1,10 +1,12 @@
-//! Tells a topic that its schema may have been erased. Cores do not keep the keys of schemas.
+//! Lets a topic detect that its schema may have been deleted, although cores do not cache schema
+//! keys.
 
 use std::collections::BTreeMap;
 
 use crate::murmur::murmur3;
 
-/// Counters that all topics share. One that rises for another topic only makes replicators reconnect.
+/// Number of schema deletion counters, which topics share by hash. A collision only causes
+/// replicators to reconnect needlessly.
 const SLOTS: u32 = 1024;
 
 #[derive(Clone, Debug, Default)]

@@ -1,14 +1,15 @@
-//! What a key of the metadata store is charged, to whom, and whether it may grow.
+//! Memory accounting for metadata keys: the charge of each key, its owner, and whether its value
+//! may grow.
 
 use vela_limiter::{Account, Kind, OutOfMemory, Owner};
 use vela_metadata::keys::{self, Table};
 
 use crate::cost;
 
-/// What a key takes beside its text and its value, in bytes.
+/// Memory overhead of a metadata key in addition to the key and value, in bytes.
 const ENTRY: u64 = 128;
-/// Up to this size the policies of an existing namespace may grow whatever its tenant holds: a TTL or a quota frees
-/// memory.
+/// Size in bytes up to which an existing namespace's policies may grow regardless of the tenant's
+/// memory use, because setting a TTL or a quota frees memory.
 const PLAIN_POLICIES: usize = 2048;
 
 /// The tenant that a key belongs to. All keys that only super users write have one owner.
@@ -21,10 +22,12 @@ pub fn bytes(key: &str, length: usize) -> u64 {
     ENTRY + (key.len() + length) as u64
 }
 
-/// Decides whether a key whose value has the length `before` may get `value`.
+/// Checks whether memory allows setting a key to `value`. `before` is the length of its current
+/// value.
 ///
 /// # Errors
-/// It grows, and there is no room for that and for parsing it. Settings can always be changed.
+/// Fails if the value grows, and there is no memory to store and parse it. Changes to settings are
+/// always allowed.
 pub fn admit(
     account: &Account,
     key: &str,
@@ -40,12 +43,13 @@ pub fn admit(
     account.admit(Kind::Metadata, owner, needed(key, value))
 }
 
-/// Whether a key may get `value`, whatever it has now.
+/// Returns whether there is memory to set a key to `value`, regardless of its current value.
 pub fn has_room(account: &Account, key: &str, value: &[u8]) -> bool {
     account.has_room(Kind::Metadata, owner(key), needed(key, value))
 }
 
-/// The versions of a schema are not parsed together.
+/// Returns the memory needed to store and parse `value`. Schema keys have no parsing cost, because
+/// their versions are not parsed together.
 fn needed(key: &str, value: &[u8]) -> u64 {
     let tree = if Table::Schema.has(key) || Table::SchemaVersion.has(key) {
         0

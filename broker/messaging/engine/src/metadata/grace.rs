@@ -1,8 +1,10 @@
-//! Policies that an earlier version stored without enforcing them. Those that delete or refuse something are suspended
-//! until the broker has run for `policyGraceMinutes`, once in the life of a data directory.
+//! A grace period for policies that an earlier version stored without enforcing them. Policies that
+//! delete or reject messages are suspended until the broker has run for `policyGraceMinutes`, once
+//! in the life of a data directory.
 //!
-//! The first start lists them in their namespace's document, under [`SUSPENDED`]. Setting one again removes it from the
-//! list, and the lists are ignored once [`vela_metadata::Table::Grace`] is [`GRACE_OVER`].
+//! The first startup lists the suspended policies in their namespace's document, under
+//! [`SUSPENDED`]. Setting a policy again removes it from the list, and the lists are ignored once
+//! [`vela_metadata::Table::Grace`] is [`GRACE_OVER`].
 
 use std::borrow::Cow;
 
@@ -29,10 +31,11 @@ pub(super) fn read(policies: &Document) -> Vec<String> {
     names.map(str::to_owned).collect()
 }
 
-/// A namespace's document in which all policies that delete or refuse are suspended; `None` if it has none.
+/// Returns the namespace's policy document with all destructive or rejecting policies marked as
+/// suspended; `None` if it has no such policy.
 pub fn suspend(stored: &bytes::Bytes) -> Option<String> {
     let mut document: Document = serde_json::from_slice(stored).ok()?;
-    // None of these policies is stored by cluster.
+    // The cluster name can be empty, because none of these policies is stored per cluster.
     let set = PolicySet::read(PolicyLevel::Namespace, &document, "");
     let effects = effects(&set, &PolicySet::default());
     let names = effects.iter().map(|(policy, _)| suspended_name(policy));
@@ -40,8 +43,8 @@ pub fn suspend(stored: &bytes::Bytes) -> Option<String> {
     (!effects.is_empty()).then(|| Value::from(document).to_string())
 }
 
-/// The policies of a namespace that delete or refuse something on a topic with the policies `own`,
-/// and what they do.
+/// Returns the namespace policies that would delete or reject something on a topic with topic-level
+/// policies `own`, each with a description of its effect.
 fn effects(namespace: &PolicySet, own: &PolicySet) -> Vec<(&'static Policy, String)> {
     let mut effects = Vec::new();
     if let (Some(seconds @ 1..), None) = (namespace.ttl_seconds, own.ttl_seconds) {
@@ -76,8 +79,8 @@ impl Metadata {
         self.in_grace && names.any(|name| name == suspended_name(policy))
     }
 
-    /// The policies of a namespace. A suspended one sets no limit: the broker's setting, which it
-    /// overrides, must not act in its place.
+    /// Returns a namespace's policies with the suspended policies set to "no limit". They are not
+    /// simply unset, because the broker's setting must not apply in their place.
     pub(super) fn without_suspended<'a>(
         &self,
         namespace: &'a NamespacePolicy,

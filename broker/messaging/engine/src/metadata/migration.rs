@@ -1,4 +1,4 @@
-//! How far the clients of a namespace have been moved to another cluster (PIP-188).
+//! The progress of migrating a namespace's clients to another cluster (PIP-188).
 
 use std::sync::Arc;
 
@@ -8,17 +8,17 @@ use serde_json::Value;
 /// The field of a namespace's document that holds its [`Migration`]. Clients do not see it.
 pub const FIELD: &str = "migration";
 
-/// Where clients are sent.
+/// The service URLs of the cluster to which clients are migrated.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
 pub struct NewCluster {
-    /// Its `brokerServiceUrl`.
+    /// The target cluster's `brokerServiceUrl`.
     pub plain: Option<String>,
-    /// Its `brokerServiceUrlTls`.
+    /// The target cluster's `brokerServiceUrlTls`.
     pub tls: Option<String>,
 }
 
 impl NewCluster {
-    /// One of its URLs, for people.
+    /// Returns one of the cluster's URLs for display, preferring the TLS URL.
     pub fn url(&self) -> &str {
         self.tls
             .as_ref()
@@ -33,7 +33,8 @@ impl NewCluster {
 pub enum Migration {
     /// The new cluster could not be prepared, for this reason. Clients are served as before.
     Failed(String),
-    /// Subscriptions are being created on the new cluster, so clients may add none.
+    /// Subscriptions are being copied to the new cluster, so clients may not create new
+    /// subscriptions.
     Copying,
     /// Clients are sent to the new cluster.
     #[serde(serialize_with = "NewCluster::serialize", deserialize_with = "shared")]

@@ -15,7 +15,8 @@ pub struct PartitionedTopic {
     pub count: u32,
     /// The topic's properties.
     pub properties: BTreeMap<String, String>,
-    /// A release without intents has not created all partitions yet: `"unfinished":true`.
+    /// Whether an older release, which did not record multi-step operations, left some partitions
+    /// uncreated. Stored as `"unfinished":true`.
     pub unfinished: bool,
 }
 
@@ -42,7 +43,7 @@ impl PartitionedTopic {
         })
     }
 
-    /// The value to store.
+    /// Serializes the partitioned topic for the metadata store.
     pub fn write(&self) -> String {
         if self.properties.is_empty() && !self.unfinished {
             return self.count.to_string();
@@ -69,7 +70,7 @@ pub enum PartitionCheck {
     IsPartitioned,
     /// A partition of a topic that is not partitioned.
     NotPartitioned,
-    /// An index at or above the count.
+    /// A partition whose index is at or above the topic's partition count.
     Beyond,
 }
 
@@ -79,7 +80,8 @@ impl PartitionCheck {
         matches!(self, Self::NotPartitioned | Self::Beyond)
     }
 
-    /// The error of a producer or consumer that cannot open the name. `auto`: clients may create topics.
+    /// Returns the error for a producer or consumer that cannot open `name`. `auto` says whether
+    /// topic auto-creation is allowed.
     pub(crate) fn refusal(
         &self,
         name: &TopicName,
@@ -114,7 +116,8 @@ impl PartitionCheck {
 }
 
 impl Metadata {
-    /// Checks a name against the partitioned topics (rules of apache/pulsar #24118).
+    /// Classifies a topic name against the known partitioned topics, following the same rules as
+    /// Apache Pulsar (apache/pulsar #24118).
     pub fn check_partition(&self, name: &TopicName) -> PartitionCheck {
         match (self.partitions(name.base()), name.partition()) {
             _ if name.segment().is_some() => PartitionCheck::Plain,
@@ -127,7 +130,8 @@ impl Metadata {
     }
 }
 
-/// May a first use make this a partitioned topic? Dead-letter and retry topics never are.
+/// Returns whether auto-creation may create this name as a partitioned topic. Dead-letter and retry
+/// topics are never auto-partitioned.
 pub fn may_be_partitioned(name: &TopicName) -> bool {
     name.partition() < 0
         && name.segment().is_none()

@@ -16,25 +16,25 @@ use super::{Metadata, global, grace};
 use crate::name::TopicName;
 use crate::schema::SchemaId;
 
-/// What the engine uses of a namespace's document.
+/// The parts of a namespace's stored policies that the engine uses.
 #[derive(Clone, Debug)]
 pub struct NamespacePolicy {
-    /// The policies that it sets.
+    /// The policies that the namespace sets.
     pub set: PolicySet,
-    /// Names of those that wait for the end of the grace period.
+    /// The names of the policies that are suspended until the grace period ends.
     pub(super) suspended: Vec<String>,
     /// The resource group that the namespace belongs to.
     pub resource_group: Option<String>,
-    /// The clusters that its topics are replicated to.
+    /// The clusters that the namespace's topics are replicated to.
     pub replication: Replication,
-    /// The move of its clients to another cluster.
+    /// The state of migrating the namespace's clients to another cluster.
     pub migration: Option<Migration>,
 }
 
-/// What the engine uses of a topic's document.
+/// The parts of a topic's stored policies that the engine uses.
 #[derive(Clone, Debug)]
 pub struct TopicPolicy {
-    /// The policies that it sets, locally or globally.
+    /// The policies that the topic sets, locally or globally.
     pub set: PolicySet,
     /// Dispatch rates of single subscriptions, by name.
     pub subscription_rates: BTreeMap<String, DispatchRate>,
@@ -45,15 +45,15 @@ pub struct TopicPolicy {
 /// A subscription's limits of unacknowledged messages; 0 = none, `None` = the broker's.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct MaxUnacked {
-    /// Of each consumer.
+    /// The limit for each consumer.
     pub consumer: Option<u32>,
-    /// Of all together.
+    /// The limit for the whole subscription.
     pub subscription: Option<u32>,
 }
 
 impl NamespacePolicy {
-    /// An invalid document has no policies. `None` if the namespace is being deleted: for clients,
-    /// it no longer exists.
+    /// Parses a namespace's policies; an invalid document yields no policies. Returns `None` if the
+    /// namespace is being deleted, because it then no longer exists for clients.
     pub(super) fn read(name: &str, value: &Bytes, cluster: &str) -> Option<Self> {
         let document = serde_json::from_slice::<Document>(value).ok();
         let replication = Replication::read(document.as_ref(), ClusterList::of_namespace);
@@ -79,7 +79,7 @@ impl NamespacePolicy {
 }
 
 impl TopicPolicy {
-    /// An invalid document has no policies.
+    /// Parses a topic's policies; an invalid document yields no policies.
     pub(super) fn read(value: &Bytes) -> Self {
         let own = serde_json::from_slice(value).map(topic::effective_policies);
         let replication = Replication::read(own.as_ref().ok(), ClusterList::of_topic);
@@ -93,7 +93,7 @@ impl TopicPolicy {
 }
 
 impl Metadata {
-    /// The policies in force on a topic, if `broker` are those of the settings.
+    /// Returns the effective policies of a topic, with `broker` as the broker-level defaults.
     pub fn policies(&self, topic: &TopicName, broker: &AppliedPolicies) -> AppliedPolicies {
         let namespace = self.namespace(topic.namespace());
         let namespace = namespace.map(|it| self.without_suspended(it));
@@ -101,7 +101,8 @@ impl Metadata {
             namespace.as_deref(),
             self.topic_policy(topic).map(|it| &it.set),
         );
-        // The other policies that remove entries act through subscriptions, and such a topic has none.
+        // Never delete a package's data. The other policies that remove entries act through
+        // subscriptions, and a package topic has none.
         if topic.is_package() {
             applied.retention = Retention::new(-1, -1);
             applied.inactive.delete = false;
@@ -110,13 +111,15 @@ impl Metadata {
         applied
     }
 
-    /// The policies for the schemas of an id, which are those of its persistent topic.
+    /// Returns the effective policies for a schema id, which are the policies of the persistent
+    /// topic with that name.
     pub(crate) fn schema_policies(
         &self,
         id: &SchemaId,
         broker: &AppliedPolicies,
     ) -> AppliedPolicies {
-        // Each release of Pulsar writes its events with a schema of its own.
+        // Allow any schema on `__change_events`, because each Pulsar release writes its events with
+        // a different schema.
         if global::is_events_path(id.as_str()) {
             return AppliedPolicies {
                 schema_strategy: Strategy::AlwaysCompatible,

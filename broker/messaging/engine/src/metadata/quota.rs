@@ -10,11 +10,12 @@ use crate::admin::QuotaKind;
 pub struct Quota {
     /// Bytes or seconds; `None` = no limit.
     pub limit: Option<u64>,
-    /// What happens at the limit.
+    /// The action to take when the limit is reached.
     pub policy: QuotaPolicy,
 }
 
-/// The quotas of a topic, a namespace or the broker. Each kind is inherited by itself.
+/// The backlog quotas of a topic, a namespace or the broker. The size quota and the age quota are
+/// inherited independently.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct Quotas {
     size: Option<Quota>,
@@ -30,12 +31,12 @@ impl Quotas {
         }
     }
 
-    /// Those in force.
+    /// Returns the effective backlog quotas of the applied policies.
     pub fn of(policies: &AppliedPolicies) -> Quotas {
         Quotas::new(Some(policies.size_quota), Some(policies.age_quota))
     }
 
-    /// Those that a namespace or a topic sets.
+    /// Returns the backlog quotas that a namespace or a topic sets itself.
     pub fn set_by(set: &PolicySet) -> Quotas {
         Quotas::new(set.size_quota, set.age_quota)
     }

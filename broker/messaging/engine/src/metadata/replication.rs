@@ -1,7 +1,7 @@
-//! Which replicators a topic is to have.
+//! Decides which replicators a topic should have.
 //!
-//! Deleting a replicator gives up its backlog, so that takes a readable document which says so. Whatever is missing or
-//! in doubt starts no replicator and ends none.
+//! Deleting a replicator discards its backlog, so that requires a readable policy document that
+//! explicitly says so. Missing or unreadable policies neither start nor delete a replicator.
 
 use serde_json::{Map, Value};
 
@@ -11,20 +11,21 @@ use super::global::EVENTS;
 use crate::name::{TopicName, base_of};
 use crate::watch::is_system_topic;
 
-/// What the document of a namespace or a topic says about replication.
+/// The replication clusters configured in the policies of a namespace or a topic.
 #[derive(Clone, Debug, Default)]
 pub enum Replication {
-    /// It has no list.
+    /// The policies do not list any replication clusters.
     #[default]
     Absent,
-    /// It is missing or cannot be read.
+    /// The policy document is missing or cannot be parsed.
     Unknown,
-    /// Its list.
+    /// The configured list of replication clusters.
     Listed(Box<ClusterList>),
 }
 
 impl Replication {
-    /// `policies` is `None` if the document is invalid.
+    /// Extracts the replication clusters from a policy document. `policies` is `None` if the
+    /// document is invalid.
     pub(super) fn read(
         policies: Option<&Map<String, Value>>,
         list: impl Fn(&Map<String, Value>) -> Option<ClusterList>,
@@ -44,7 +45,8 @@ impl Replication {
         list.into_iter().flat_map(move |list| list.targets(own))
     }
 
-    /// Whether an existing replicator stays. It does if the broker was started with another `clusterName`.
+    /// Returns whether an existing replicator to `cluster` is kept. Replicators are also kept if
+    /// the broker was started with a different `clusterName`.
     pub(crate) fn keeps(&self, cluster: &str) -> bool {
         match self {
             Self::Absent => false,
@@ -54,8 +56,8 @@ impl Replication {
     }
 }
 
-/// The topic's own list, or else its namespace's. Segments are not replicated, and of the system
-/// topics only [`EVENTS`] is.
+/// Returns the topic's own replication clusters, or else its namespace's. Segments of scalable
+/// topics are not replicated, and [`EVENTS`] is the only replicated system topic.
 pub(crate) fn of_topic<'a>(metadata: &'a Metadata, topic: &TopicName) -> &'a Replication {
     if is_system_topic(topic.local()) && base_of(topic.local()) != EVENTS {
         return &Replication::Absent;

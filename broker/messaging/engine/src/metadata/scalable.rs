@@ -1,4 +1,5 @@
-//! Scalable topics in the metadata store: their records, their subscriptions, and which segments those have drained.
+//! The stored metadata of scalable topics: their layouts, their subscriptions, and the segments
+//! that each subscription has drained.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -12,27 +13,32 @@ use super::{Metadata, set};
 use crate::layout::scalable::{ScalableTopic, Segment};
 use crate::name::{Domain, TopicName};
 
-/// Subscriptions of a scalable topic, each of which has a cursor on every segment. More are refused.
+/// Maximum number of subscriptions of a scalable topic. Each subscription has a cursor on every
+/// segment.
 pub const MAX_SUBSCRIPTIONS: usize = 1000;
-/// Bytes of the name of such a subscription, which is part of keys. A longer one is refused.
+/// Maximum length of a scalable topic's subscription name in bytes, because the name is part of
+/// metadata keys.
 pub const MAX_SUBSCRIPTION_NAME: usize = 2048;
 
-/// The key of the record of a topic, or of the topic of a segment.
+/// Returns the metadata key of a scalable topic's layout. `topic` may also be one of its segments.
 pub fn record_key(topic: &TopicName) -> String {
     Table::Scalable.key(topic.path())
 }
 
-/// The key of a subscription. With an empty name it is the prefix of all of the topic.
+/// Returns the metadata key of a scalable topic's subscription. An empty name yields the prefix of
+/// all the topic's subscription keys.
 pub fn subscription_key(topic: &TopicName, subscription: &str) -> String {
     Table::ScalableSubscription.key(format_args!("{}/{subscription}", topic.path()))
 }
 
-/// The key that says that a subscription has drained a segment. With an empty name it is the prefix of all of the segment.
+/// Returns the metadata key that marks a segment as drained by a subscription. An empty name yields
+/// the prefix of all such keys of the segment.
 pub fn drained_key(topic: &TopicName, segment: u64, subscription: &str) -> String {
     Table::Drained.key(format_args!("{}/{segment}/{subscription}", topic.path()))
 }
 
-/// Why a topic with `count` subscriptions cannot have one more of this name, if it cannot.
+/// Returns the error message if a topic that has `count` subscriptions cannot add a subscription
+/// with this name.
 pub fn subscription_refusal(topic: &TopicName, count: usize, name: &str) -> Option<String> {
     let (topic, length) = (topic.scalable(), name.len());
     if length > MAX_SUBSCRIPTION_NAME {
@@ -49,35 +55,38 @@ pub fn subscription_refusal(topic: &TopicName, count: usize, name: &str) -> Opti
         .then(|| format!("Topic {topic} has {count} subscriptions, the most it may"))
 }
 
-/// A durable subscription of a scalable topic. Each segment gives itself a cursor for it. The names of fields are stored.
+/// A durable subscription of a scalable topic, for which each segment creates its own cursor. The
+/// field names are persisted.
 #[derive(Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Registration {
-    /// The cursor begins at the first message in the segments from this id on, and after the last one in the others.
+    /// Cursors start at the earliest message in segments with at least this id, and at the latest
+    /// message in older segments.
     pub since: u64,
-    /// It was created for queue consumers. Only statistics show that.
+    /// Whether the subscription was created for queue consumers. Used only in statistics.
     pub queue: bool,
-    /// The initial properties of its cursors.
+    /// The initial properties of the subscription's cursors.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub properties: Vec<(String, String)>,
 }
 
 impl Registration {
-    /// The value to store.
+    /// Serializes the subscription as JSON for the metadata store.
     pub fn write(&self) -> String {
         serde_json::json!(self).to_string()
     }
 }
 
-/// All keys of one scalable topic. They arrive and go in any order.
+/// The cached metadata keys of one scalable topic. The keys may be created and deleted in any
+/// order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Keys {
     record: Option<Arc<ScalableTopic>>,
     subscriptions: BTreeMap<String, Registration>,
-    /// By subscription.
+    /// The ids of the drained segments, by subscription name.
     drained: BTreeMap<String, BTreeSet<u64>>,
 }
 
-/// A scalable topic that exists.
+/// A borrowed view of an existing scalable topic's layout and subscriptions.
 #[derive(Copy, Clone)]
 pub(crate) struct Scalable<'a> {
     pub(crate) record: &'a Arc<ScalableTopic>,
@@ -95,7 +104,7 @@ impl<'a> Scalable<'a> {
     }
 }
 
-/// What a key is about.
+/// The kind of data that a scalable topic's metadata key stores.
 #[derive(Copy, Clone)]
 pub(crate) enum Item<'a> {
     Record,
@@ -103,7 +112,8 @@ pub(crate) enum Item<'a> {
     Drained(u64, &'a str),
 }
 
-/// The path of the topic that a key belongs to, if it is one of these keys.
+/// Parses a scalable topic's metadata key into the topic's path and the kind of key. Returns `None`
+/// for other keys.
 pub(crate) fn parse_key(key: &str) -> Option<(&str, Item<'_>)> {
     fn split(rest: &str) -> Option<(&str, &str)> {
         let (end, _) = rest.match_indices('/').nth(2)?;
@@ -136,7 +146,8 @@ impl Metadata {
                 keys.record = value.and_then(read).map(Arc::new);
             }
             Item::Subscription(name) => {
-                // One that cannot be read skips no message.
+                // Treat an unreadable subscription record as starting from the earliest message, so
+                // that no message is skipped.
                 let from_the_start = |_| Registration {
                     since: 0,
                     queue: false,
@@ -167,7 +178,7 @@ impl Metadata {
         Some(Scalable { record, keys })
     }
 
-    /// The scalable topic that has the base name of a topic.
+    /// Returns the scalable topic that has the same base name as `name`.
     #[inline]
     pub(crate) fn scalable(&self, name: &TopicName) -> Option<Scalable<'_>> {
         if self.scalable.is_empty() || name.domain() != Domain::Persistent {
@@ -176,19 +187,20 @@ impl Metadata {
         self.scalable_at(name.path())
     }
 
-    /// The scalable topic, and the segment of its layout, whose messages a topic holds.
+    /// Returns the scalable topic and the segment of its layout that the topic `name` backs.
     #[inline]
     pub(crate) fn segment(&self, name: &TopicName) -> Option<(Scalable<'_>, &Segment)> {
         let scalable = self.scalable(name)?;
         Some((scalable, scalable.record.segment_of(name)?))
     }
 
-    /// The id of the segment that a topic is, even if that has left its layout.
+    /// Returns the segment id of a topic, even if the segment has been removed from its layout.
     pub(crate) fn segment_id(&self, name: &TopicName) -> Option<u64> {
         (name.segment().map(|it| it.id)).or_else(|| Some(self.segment(name)?.1.id))
     }
 
-    /// Whether a topic is a segment, or has the name of a scalable topic. It then shares that topic's keys.
+    /// Returns whether a topic is a segment, or has the name of a scalable topic. Such a topic
+    /// shares the scalable topic's metadata keys.
     pub(crate) fn is_scalable(&self, name: &TopicName) -> bool {
         name.segment().is_some() || self.scalable(name).is_some()
     }

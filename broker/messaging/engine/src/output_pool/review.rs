@@ -1,4 +1,5 @@
-//! Takes memory back from reads that hang and from peers that have stopped, and checks the pool's counts.
+//! The periodic review of the output pool, which reclaims memory from hanging reads and stalled
+//! clients, and the audit of the pool's counters.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +11,16 @@ use crate::name::Domain;
 /// The time between two reviews while consumers wait or have grants, in milliseconds.
 const REVIEW_MS: u64 = 1000;
 
-/// The outcome of a review. Both lists are empty while memory is free.
+/// The result of a periodic review of the output memory pool. Both lists are empty while memory is
+/// available.
 #[derive(Default)]
 pub(crate) struct Shortage {
-    /// The sessions that cause it. They are closed if their peers have stopped reading.
+    /// The sessions that cause the memory shortage. They are closed if their clients have stopped
+    /// reading.
     pub(crate) holders: Vec<SessionRef>,
-    /// The sessions that have waited since the last review, and get no memory until their peers [answer](OutputPool::answered).
-    /// Otherwise each stopped peer among them would cost the others some seconds.
+    /// The sessions that have waited since the last review, and get no memory until their clients
+    /// [respond](OutputPool::answered) to a probe. Otherwise each stalled client among them would
+    /// delay the others by seconds.
     pub(crate) to_probe: Vec<(SessionRef, OutletKey)>,
 }
 
@@ -75,7 +79,8 @@ impl OutputPool {
         Shortage { holders, to_probe }
     }
 
-    /// A probed peer has shown a sign of life. Its consumers may have left since.
+    /// Handles a client's response to a liveness probe. The connection's consumers may have closed
+    /// in the meantime.
     pub(crate) fn answered(&mut self, key: OutletKey) {
         if let Some(outlet) = self.outlets.find_mut(key) {
             outlet.is_silent = false;
@@ -92,14 +97,16 @@ impl OutputPool {
             .into_iter()
             .filter_map(|who| self.end_grant(who));
         for key in BTreeSet::from_iter(ended.filter(|it| it.bytes > 0).map(|it| it.outlet)) {
-            // The connection's next reads may hang too, so they get no grant. Consumers whose entries are there queue again.
+            // The connection's next reads may hang too, so reserve no memory for them. Consumers
+            // whose entries are already cached queue again.
             for (_, (_, bytes)) in self.waiting.range_mut(Ticket::from_class(key, 0)) {
                 *bytes = 0;
             }
         }
     }
 
-    /// Checks the counts against the consumers' unwritten bytes, and that nobody waits for nothing.
+    /// Checks the pool's counters against the consumers' unwritten bytes, and that no waiting
+    /// consumer has been forgotten.
     pub(crate) fn audit(&self, consumers: usize, unwritten: usize) -> Result<(), String> {
         let sum = |of: fn(&Outlet) -> usize| self.outlets.values().map(of).sum::<usize>();
         let granted: usize = self.grants.values().map(|it| it.bytes).sum();

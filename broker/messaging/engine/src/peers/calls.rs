@@ -1,7 +1,8 @@
-//! The calls of a core to other brokers.
+//! The calls that a core makes to other brokers.
 //!
-//! The HTTP thread keeps one request for calls open at each core, and sends each outcome as another request. So the
-//! runtime needs to know nothing of them. Every call gets one outcome: at the latest, that its time is up.
+//! The HTTP thread keeps one long-poll request for calls open at each core, and reports each result
+//! with another request, so the runtime need not know about calls. Every call gets exactly one
+//! result, which may be a timeout.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,33 +15,33 @@ use crate::cost;
 use crate::message::{ForPeers, ListScope, SessionRef, ToShard};
 use crate::time::Now;
 
-/// Calls of a core that have no outcome yet. Further ones fail at once.
+/// Maximum number of pending calls to other brokers per core. Further calls fail immediately.
 const MAX_CALLS: usize = 8192;
 
-/// What waits for the outcome of a call.
+/// The operation that is waiting for the result of a call to other brokers.
 #[derive(Debug)]
 pub(super) enum Purpose {
-    /// A request about a transaction, or the definition of a name.
+    /// A transaction request, or the creation of a partitioned or scalable topic.
     Answer(Responder),
     /// A request for a shard that this broker does not have.
     Shard(ToShard),
-    /// GET_TOPICS_OF_NAMESPACE.
+    /// A client's GET_TOPICS_OF_NAMESPACE request.
     List(SessionRef, ListScope),
-    /// The watchers of a namespace.
+    /// A topic listing for the watchers of this namespace.
     Watched(String),
-    /// The census of these namespaces.
+    /// A poll of the topic counts of these namespaces.
     Census(Vec<String>),
 }
 
-/// See the module.
+/// One core's pending calls to other brokers, which the HTTP thread executes.
 #[derive(Default)]
 pub(super) struct Calls {
-    /// By id, each with the time at which it fails. Ids and times rise together.
+    /// The pending calls by id, each with its deadline. Deadlines increase with ids.
     open: BTreeMap<u64, (u64, Owner, Purpose)>,
     shares: FixedShares<MAX_CALLS>,
     /// The calls that the HTTP thread has not fetched, oldest first.
     unfetched: VecDeque<Call>,
-    /// The HTTP thread, while it waits for calls.
+    /// The HTTP thread's pending long-poll request for calls.
     fetcher: Option<Responder>,
 }
 
@@ -85,7 +86,7 @@ impl Calls {
         }
     }
 
-    /// Ends a call, unless it has ended already.
+    /// Removes a pending call and returns its purpose, or `None` if the call has already ended.
     pub(super) fn finish(&mut self, id: u64) -> Option<Purpose> {
         let (_, owner, purpose) = self.open.remove(&id)?;
         self.shares.give_back(owner, 1);

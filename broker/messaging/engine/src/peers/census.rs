@@ -1,11 +1,14 @@
-//! The topics of a namespace on all brokers, for topic list watchers and for `maxTopicsPerNamespace`.
+//! The census: a periodic poll of the topics that a namespace has on all brokers, for topic list
+//! watchers and `maxTopicsPerNamespace`.
 //!
-//! While a core has watchers it asks the other brokers for the [`Tally`] of each watched namespace, twice a second. If
-//! that differs from the tally of the names that the core knows, it lists the namespace and tells the watchers the
-//! difference. A tally may be wrong while shards move or brokers die, but a list is whole or an error. So watchers are
-//! told no false deletion, and whatever was missed is found by the next census.
+//! While a core has watchers, it asks the other brokers twice a second for the [`Tally`] (count and
+//! checksum) of each watched namespace. If that differs from the tally of the names known to the
+//! core, the core lists the namespace and sends the difference to the watchers. A tally may be
+//! wrong while shards move or brokers die, but a listing is either complete or fails. So watchers
+//! never see a false deletion, and the next poll finds any missed change.
 //!
-//! Core 0 also asks about the namespaces that have a limit, and passes the numbers on to the other cores.
+//! Core 0 also polls the namespaces that have a topic limit, and passes the counts on to the other
+//! cores.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,22 +23,26 @@ use crate::session::Sessions;
 use crate::time::Now;
 use crate::watch::{MAX_ALL_WATCHERS, Tally};
 
-/// From the end of one census to the next, milliseconds.
+/// Interval between the end of one poll of other brokers' topic counts and the next, in
+/// milliseconds.
 const INTERVAL_MS: u64 = 500;
-/// After a list, a namespace rests a millisecond for this many names: a long list that keeps changing is fetched less
-/// often.
+/// After a listing, the next listing is delayed by one millisecond per this many names, so that a
+/// long list that keeps changing is fetched less often.
 const NAMES_PER_MS: usize = 50;
 
-/// A namespace that has watchers on this core. It has one list under way at most, so no list overtakes another.
+/// A namespace that has topic list watchers on this core. At most one listing is in flight, so
+/// listings cannot be reordered.
 #[derive(Default)]
 struct Watched {
-    /// The last list, sorted, and its tally.
+    /// The last topic list, sorted, with its count and checksum.
     known: Option<(Vec<Arc<str>>, Tally)>,
-    /// While a list is under way: the sessions whose new watchers begin with it.
+    /// While a listing is in flight: the sessions whose new watchers start with its result.
     listing: Option<Vec<SessionRef>>,
-    /// The sessions whose watchers came after that list was asked for. They begin with the next.
+    /// The sessions whose watchers arrived after the running listing was requested. They start with
+    /// the next listing.
     later: Vec<SessionRef>,
-    /// No census begins a list before this time, monotonic milliseconds.
+    /// The earliest time at which the periodic poll may start another listing, in monotonic
+    /// milliseconds.
     rests_until: u64,
 }
 
@@ -51,19 +58,21 @@ impl Watched {
 
 #[derive(Copy, Clone, Default)]
 enum Schedule {
-    /// There is nothing to ask about.
+    /// No namespace needs to be polled.
     #[default]
     Idle,
-    /// The next census is due at this time, monotonic milliseconds.
+    /// The next poll of topic counts is due at this time, in monotonic milliseconds.
     Due(u64),
     Running,
 }
 
-/// See the module.
+/// Periodically polls other brokers for the topics of namespaces that are watched or have a topic
+/// limit.
 #[derive(Default)]
 pub(super) struct Census {
     watched: BTreeMap<String, Watched>,
-    /// On core 0, the namespaces that have a limit. `None`: they are to be looked up again.
+    /// On core 0, the cached set of namespaces that have a topic limit; `None` if it must be
+    /// recomputed.
     limited: Option<BTreeSet<String>>,
     schedule: Schedule,
 }
@@ -83,7 +92,7 @@ impl Census {
         }
     }
 
-    /// A session has a new watcher, and waits for its first list.
+    /// Registers a session's new topic list watcher, which waits for its initial list.
     pub(super) fn watch(
         &mut self,
         cx: &mut Context,
@@ -93,7 +102,7 @@ impl Census {
         now: Now,
     ) {
         let watched = self.watched.entry(namespace.clone()).or_default();
-        // Sessions that have ended are among them.
+        // The queue may include sessions that have ended, so its length needs its own limit.
         if watched.later.len() >= MAX_ALL_WATCHERS {
             let text = format!("{MAX_ALL_WATCHERS} watchers wait for this list; try again");
             return cx.post_to_session(session, ToSession::NoTopics { session, text });
@@ -125,7 +134,8 @@ impl Census {
         }
     }
 
-    /// The other brokers have answered a census. If one has not, the next census will do.
+    /// Handles the other brokers' topic counts. A failed poll is ignored, because the next poll
+    /// makes up for it.
     pub(super) fn counted(
         &mut self,
         cx: &mut Context,
@@ -161,7 +171,7 @@ impl Census {
         }
     }
 
-    /// The list of a watched namespace has arrived, or cannot be had.
+    /// Handles the result of listing a watched namespace's topics.
     pub(super) fn listed(
         &mut self,
         cx: &mut Context,
@@ -203,7 +213,8 @@ impl Census {
     }
 }
 
-/// The names that only one of two sorted lists has: true if it is the new one.
+/// Returns the names that occur in only one of two sorted lists, each with `true` if it was added
+/// and `false` if it was removed.
 fn differences<'a>(old: &'a [Arc<str>], new: &'a [Arc<str>]) -> Vec<(&'a Arc<str>, bool)> {
     let (mut old, mut changes) = (old.iter().peekable(), Vec::new());
     for name in new {

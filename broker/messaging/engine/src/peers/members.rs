@@ -1,11 +1,12 @@
-//! The members of V5 groups in a cluster.
+//! The members of V5 consumer groups in a cluster.
 //!
-//! A member stays at the broker that it has connected to, which writes a record of it into the metadata store. All
-//! brokers see the same records, and shares follow from the members' names, so they agree without a controller. No
-//! client is redirected, and a move of a shard does not concern any group.
+//! A member stays on the broker that it connected to, and that broker writes a record of the member
+//! to the metadata store. All brokers see the same records, and segment assignments follow from the
+//! members' names, so the brokers agree without a controller. No client is redirected, and shard
+//! moves do not affect groups.
 //!
-//! A broker keeps its own records right: it writes what is missing and deletes what is left over, until the store
-//! agrees. The records of a dead broker count no more, and the oldest broker deletes them.
+//! Each broker reconciles its own records: it writes missing records and deletes stale ones until
+//! the store matches. The records of a dead broker are ignored, and the oldest broker deletes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,23 +26,27 @@ use crate::message::{ClientRef, ToSession};
 use crate::name::shard_of_stored;
 use crate::time::Now;
 
-/// Members that a core has records of its own for. More are refused.
+/// Maximum number of locally connected consumer group members per core. Further members are
+/// rejected.
 const MAX_RECORDS: usize = 10_000;
-/// Writes of records that a core has under way. The others follow as these end.
+/// Maximum number of member record writes in flight per core. Further writes start as these
+/// complete.
 const MAX_WRITES: usize = 256;
-/// The pause of all writes after one has failed, milliseconds.
+/// Time for which all member record writes pause after a failed write, in milliseconds.
 const RETRY_MS: u64 = 1000;
 
-/// What the metadata store has of a member, beside its group.
+/// The stored record of a consumer group member, apart from its group name.
 #[derive(Clone, Eq, PartialEq, Debug)]
 struct Record {
     name: String,
-    /// Higher than that of the earlier members with this name, which this one replaces.
+    /// A number higher than that of all earlier members with the same name, which this member
+    /// replaces.
     generation: u64,
     broker: BrokerId,
 }
 
-/// Topic, subscription, whether it is a group of checkpoint consumers; name, generation, broker.
+/// The serialized form of a member record: topic, subscription, whether the group has checkpoint
+/// consumers, member name, generation, broker.
 type Stored = (String, String, bool, String, u64, BrokerId);
 
 impl Record {
@@ -82,7 +87,7 @@ struct Local {
     generation: u64,
     client: ClientRef,
     member: Arc<Member>,
-    /// Its request to join, until the store has its record.
+    /// The id of the member's join request, which is pending until the member's record is stored.
     request_id: Option<u64>,
 }
 
@@ -95,7 +100,7 @@ impl Local {
         }
     }
 
-    /// The member has left or was replaced.
+    /// Ends the membership after the member left or was replaced.
     fn end(&self, cx: &mut Context, groups: &mut Groups) {
         match self.request_id {
             Some(request_id) => answer(cx, self.client, request_id, Ok(Share::NOTHING)),
@@ -120,14 +125,15 @@ fn answer(
 
 #[derive(Default)]
 struct Group {
-    /// By key.
+    /// The member records in the metadata store, by key.
     stored: BTreeMap<String, Record>,
-    /// By name.
+    /// The members connected to this broker, by name.
     local: BTreeMap<String, Local>,
 }
 
 impl Group {
-    /// The members at other live brokers by name, each with the rank of its newest record.
+    /// Returns the members on other live brokers by name, each with the generation and broker of
+    /// its newest record.
     fn others(&self, map: &ClusterMap) -> BTreeMap<String, (u64, BrokerId)> {
         let mut others = BTreeMap::<String, (u64, BrokerId)>::new();
         for record in self.stored.values() {
@@ -139,7 +145,8 @@ impl Group {
         others
     }
 
-    /// The changes that make the store agree: keys, and their records.
+    /// Returns the writes needed to reconcile the metadata store: each key with its new record, or
+    /// `None` to delete it.
     fn repairs(&self, map: &ClusterMap) -> Vec<(&String, Option<Record>)> {
         let is_oldest = map.brokers.first().is_some_and(|peer| peer.id == map.me);
         let missing = self.local.values().filter_map(|local| {
@@ -165,16 +172,17 @@ pub(crate) struct Members {
     keys: BTreeMap<String, GroupName>,
     /// The number of local members, by tenant.
     locals: FixedShares<MAX_RECORDS>,
-    /// The writes that are under way, by token.
+    /// The member record writes in flight, by request token.
     writes: BTreeMap<u64, (String, GroupName)>,
-    /// The groups with writes that have not begun.
+    /// The groups that need writes which have not started yet.
     behind: BTreeSet<GroupName>,
-    /// Until when writes pause, monotonic milliseconds.
+    /// The time until which member record writes are paused after a failure, in monotonic
+    /// milliseconds.
     paused_until: Option<u64>,
 }
 
 impl Members {
-    /// Adds a member. It joins its group when the store has its record.
+    /// Adds a member. In a cluster, the member joins its group only after its record is stored.
     pub(crate) fn join(
         &mut self,
         cx: &mut Context,
@@ -250,7 +258,8 @@ impl Members {
         }
     }
 
-    /// Notes a change of a record. Returns its group, if this core coordinates that.
+    /// Applies a change of a stored member record. Returns the member's group, if this core
+    /// coordinates that group.
     pub(super) fn note(
         &mut self,
         cx: &Context,
@@ -274,7 +283,7 @@ impl Members {
         Some(name)
     }
 
-    /// Brings a group's shares and its records up to date.
+    /// Reconciles a group's segment assignments and stored member records with its current members.
     pub(super) fn settle(&mut self, cx: &mut Context, groups: &mut Groups, name: &GroupName) {
         let (Some(map), Some(group)) = (cx.cluster.clone(), self.groups.get_mut(name)) else {
             return;
@@ -319,14 +328,14 @@ impl Members {
         }
     }
 
-    /// Brokers have come or gone.
+    /// Reconciles all groups after brokers have joined or left the cluster.
     pub(super) fn settle_all(&mut self, cx: &mut Context, groups: &mut Groups) {
         for name in Vec::from_iter(self.groups.keys().cloned()) {
             self.settle(cx, groups, &name);
         }
     }
 
-    /// The metadata store has answered a write.
+    /// Handles the result of writing a member record to the metadata store.
     pub(crate) fn written(
         &mut self,
         cx: &mut Context,
@@ -352,7 +361,7 @@ impl Members {
         self.retry_if_due(cx, groups, now);
     }
 
-    /// Begins the writes that are behind, unless writes pause.
+    /// Starts the queued member record writes, unless writes are paused after a failure.
     pub(super) fn retry_if_due(&mut self, cx: &mut Context, groups: &mut Groups, now: Now) {
         self.paused_until.take_if(|until| *until <= now.ms);
         if let Some(until) = self.paused_until {

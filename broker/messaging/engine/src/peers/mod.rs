@@ -1,6 +1,7 @@
-//! A core's part in a cluster: what waits for shards and their owners, and what it needs to know from other brokers.
+//! A core's cluster component: requests that wait for shards and their owners, and queries to other
+//! brokers.
 //!
-//! Nothing here runs in the embedded broker.
+//! Nothing here runs in a standalone (embedded) broker.
 
 mod calls;
 mod census;
@@ -33,7 +34,8 @@ use crate::time::Now;
 /// Lookups that may wait on a core for the owners of their shards. Further ones fail, and their clients repeat them.
 const MAX_LOOKUPS: usize = 50_000;
 
-/// See the module.
+/// A core's cluster state: pending lookups, calls to other brokers, topic count polls, and consumer
+/// group members.
 #[derive(Default)]
 pub(crate) struct Peers {
     /// Lookups that wait for an owner, each with the time at which it fails. The oldest is first.
@@ -44,7 +46,8 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    /// A limit of topics may have been set or removed.
+    /// Handles a change of policies or settings that may have set or removed a namespace's topic
+    /// limit.
     pub(crate) fn limits_changed(&mut self, cx: &mut Context) {
         if cx.cluster.is_some() {
             self.census.limits_changed(cx);
@@ -53,11 +56,12 @@ impl Peers {
 }
 
 impl Engine {
-    /// Begins to drain a shard that goes to another broker. Its clients are sent to `to`. When it has drained it is
-    /// dropped, and named in [`Effects::released`](crate::Effects::released).
+    /// Starts draining a shard for handover to another broker, and redirects its clients to `to`.
+    /// Once drained, the shard is dropped and listed in
+    /// [`Effects::released`](crate::Effects::released).
     ///
     /// # Errors
-    /// This core does not have the shard, the shard is moving already, or its log is stuck.
+    /// This core does not have the shard, the shard is already moving, or its log cannot commit.
     pub fn release(
         &mut self,
         shard: ShardId,
@@ -67,17 +71,20 @@ impl Engine {
         self.host.begin_release(&mut self.cx, shard, to, now)
     }
 
-    /// The broker's journal is written on this beat from now on; with 0, whenever its last write is answered.
+    /// Sets the interval at which the broker's journal is written, in milliseconds. With 0, each
+    /// write starts when the previous write completes.
     pub fn beat_changed(&mut self, beat_ms: u64) {
         self.cx.sealing.set_beat(beat_ms);
     }
 
-    /// The broker's journal waits for a round and has only its reserve left, or has room again.
+    /// Reports whether the broker's journal is full: it has only its reserve left, and waits for
+    /// the next upload to object storage.
     pub fn journal_filled(&mut self, is_full: bool) {
         self.cx.window.set_journal_full(is_full);
     }
 
-    /// The brokers of the cluster, or the owners of its shards, have changed. The first call precedes all connections.
+    /// Applies a change of the cluster's brokers or shard owners. The first call precedes all
+    /// connections.
     pub fn cluster_changed(&mut self, map: Arc<ClusterMap>, now: Now) {
         let ids = |map: &ClusterMap| (map.me, Vec::from_iter(map.brokers.iter().map(|it| it.id)));
         let brokers = ids(&map);
@@ -96,7 +103,8 @@ impl Engine {
         self.review_waiting(now);
     }
 
-    /// A key of the metadata store has changed. True if it was that of a group's member, which nothing else uses.
+    /// Handles a changed metadata key. Returns `true` if the key is a consumer group member record,
+    /// which needs no further handling.
     pub(crate) fn member_changed(&mut self, key: &str, value: Option<&Bytes>) -> bool {
         if self.cx.cluster.is_none() || !Table::Member.has(key) {
             return false;
@@ -108,7 +116,7 @@ impl Engine {
         true
     }
 
-    /// Goes over all that waits for a shard or for its owner.
+    /// Re-evaluates all requests, clients and lookups that are waiting for a shard or its owner.
     pub(crate) fn review_waiting(&mut self, now: Now) {
         let (cx, sessions) = (&mut self.cx, &mut self.sessions);
         self.host.unpark(cx, now);
@@ -121,7 +129,8 @@ impl Engine {
         }
     }
 
-    /// Does what is due. Each part that still waits then sets its time again.
+    /// Runs the cluster timers that are due. Each component that still has pending work sets its
+    /// next wakeup again.
     pub(crate) fn run_peer_timers(&mut self, now: Now) {
         self.cx.peers_wakeup = None;
         self.review_waiting(now);
@@ -132,7 +141,7 @@ impl Engine {
         members.retry_if_due(&mut self.cx, &mut self.groups, now);
     }
 
-    /// Handles what a session or the host of this core cannot finish without other brokers.
+    /// Handles a request from a session or the shard host that needs other brokers.
     pub(crate) fn for_peers(&mut self, message: ForPeers, now: Now) {
         let (cx, peers) = (&mut self.cx, &mut *self.peers);
         match message {
@@ -178,7 +187,8 @@ impl Engine {
         }
     }
 
-    /// Handles a request of the HTTP thread that concerns calls between brokers. Any other is given back.
+    /// Handles an HTTP thread request that concerns calls between brokers. Any other request is
+    /// returned to the caller.
     pub(crate) fn peer_request(
         &mut self,
         responder: Responder,
@@ -229,7 +239,8 @@ impl Engine {
     }
 }
 
-/// Answers in the place of a shard that another broker has.
+/// Answers a request on behalf of a shard that another broker owns, given whether the topic
+/// `exists` there.
 fn answer_for_shard(
     cx: &mut Context,
     request: ToShard,

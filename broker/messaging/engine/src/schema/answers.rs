@@ -7,7 +7,7 @@ use super::request::Decided;
 use super::{read_version, version_bytes};
 use crate::reply;
 
-/// GET_SCHEMA_RESPONSE.
+/// Builds a GET_SCHEMA_RESPONSE command.
 pub(crate) fn got(
     request_id: u64,
     schema: Option<(proto::Schema, u64)>,
@@ -27,7 +27,7 @@ pub(crate) fn got(
     }
 }
 
-/// GET_OR_CREATE_SCHEMA_RESPONSE.
+/// Builds a GET_OR_CREATE_SCHEMA_RESPONSE command.
 pub(crate) fn got_or_created(request_id: u64, decided: Decided) -> BaseCommand {
     let (version, error) = match decided {
         // Clients expect the field in every success: it is empty for "no schema".

@@ -27,7 +27,7 @@ impl SchemaCache {
         self.bytes
     }
 
-    /// Looks an id up, which counts as a use.
+    /// Returns the cached record of a schema, and marks it as recently used.
     pub(super) fn get(&mut self, id: &SchemaId) -> Option<&CachedRecord> {
         let known = self.known.get_mut(id)?;
         self.clock += 1;
@@ -35,7 +35,8 @@ impl SchemaCache {
         Some(known)
     }
 
-    /// Stores a record with the versions that were read for its predecessor.
+    /// Caches a schema record, carrying over the versions that were already read for the record it
+    /// replaces.
     pub(super) fn keep(&mut self, mut record: SchemaRecord, stored: Option<u64>) {
         let id = record.id().clone();
         if let Some(old) = self.remove(&id) {
@@ -52,7 +53,8 @@ impl SchemaCache {
         self.known.insert(id, cached);
     }
 
-    /// Adds the version that was read from `key`, unless the record has changed and misses another.
+    /// Adds the schema version that was read from `key`, unless the record has changed and now
+    /// needs a different key.
     pub(super) fn fill(&mut self, id: &SchemaId, key: &str, found: Option<StoredSchema>) {
         if let Some(mut known) = self.remove(id) {
             if known.record.missing().is_some_and(|it| it.1 == key) {

@@ -24,7 +24,8 @@ pub(super) fn is_avro(kind: SchemaType) -> bool {
     )
 }
 
-/// Valid but for [violations](Avro::violation).
+/// Returns whether a schema is valid, ignoring [violations](Avro::violation) of the stricter rules
+/// of Avro's Java parser.
 pub(super) fn is_readable(schema: &Schema) -> bool {
     validate_within(schema, false, 0).is_ok()
 }
@@ -75,7 +76,7 @@ pub(super) fn validate_within(
             kind.name()
         )),
         _ if data.is_empty() => Ok(()),
-        // The Python client sends this.
+        // The Python client sends `null` as the definition of a STRING schema.
         SchemaType::String if data == "null" => Ok(()),
         _ => invalid(format!(
             "A schema of type {} has no definition, but this one has {} bytes",
@@ -96,7 +97,7 @@ pub(super) struct Compared<'a> {
     schema: &'a Schema,
     avro: OnceCell<Result<Avro, AvroError>>,
     canonical: OnceCell<String>,
-    /// One budget for all its comparisons.
+    /// The work budget shared by all comparisons of this schema.
     comparison: Cell<Comparison>,
 }
 
@@ -110,19 +111,19 @@ impl<'a> Compared<'a> {
         }
     }
 
-    /// Leaves the defaults of fields unchecked in its comparisons.
+    /// Disables the validation of field defaults in this schema's comparisons.
     pub(super) fn allow_any_defaults(&self) {
         self.comparison.set(Comparison::ANY_DEFAULTS);
     }
 
-    /// `None` if the definition is not an Avro schema.
+    /// Returns the parsed Avro schema, or `None` if this schema type has no Avro definition.
     fn avro(&self) -> Option<&Result<Avro, AvroError>> {
         let parse = || Avro::parse(&self.schema.data);
         is_avro(self.schema.kind).then(|| self.avro.get_or_init(parse))
     }
 
-    /// Whether both are the same version. Avro definitions are compared by canonical form, others by their bytes.
-    /// Properties are ignored.
+    /// Returns whether `old` is the same schema version. Avro definitions are compared by canonical
+    /// form, and other definitions by their bytes. Properties are ignored.
     pub(super) fn same(&self, old: &Schema) -> bool {
         if old.kind != self.schema.kind {
             return false;

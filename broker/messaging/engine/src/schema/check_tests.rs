@@ -120,7 +120,7 @@ fn key_value_schemas_are_looked_into() {
     ] {
         assert!(bad.check(&old, Strategy::Full).is_err(), "{bad:?}");
     }
-    // Nested up to the limit.
+    // Key-value schemas may be nested up to `MAX_NESTING` levels.
     let mut nested = pair(("STRING", ""), ("STRING", ""));
     for depth in 0..6 {
         assert_eq!(nested.validate().is_ok(), depth < MAX_NESTING, "{depth}");
@@ -172,7 +172,8 @@ fn strategies_say_who_must_read_whom() {
     ] {
         assert!(b.check(&a, strategy).is_ok());
         assert!(a.check(&b, strategy).is_ok());
-        // A field without default: old readers skip it, new ones miss it.
+        // After adding a field without a default, old readers skip the field, but new readers
+        // cannot read old data.
         let forward = matches!(strategy, Forward | ForwardTransitive);
         assert_eq!(c.check(&a, strategy).is_ok(), forward);
         let backward = matches!(strategy, Backward | BackwardTransitive);

@@ -1,4 +1,4 @@
-//! What the registry does about one request, given the record of its schema.
+//! Decides how the schema registry handles one request, given the stored record of the schema.
 
 use vela_limiter::{Account, Kind};
 use vela_proto::ServerError;
@@ -11,7 +11,7 @@ use super::{
 use crate::cost;
 use crate::time::Now;
 
-/// What a request needs, given the cached versions.
+/// The registry's next action for a request, given the cached schema versions.
 pub(super) enum Decision {
     Answer(Decided),
     Schema(Option<StoredSchema>),
@@ -19,7 +19,8 @@ pub(super) enum Decision {
     Store(Versions, u64),
 }
 
-/// Decides a request.
+/// Decides whether a schema request can be answered from the cached versions, or needs a read or
+/// write of the metadata store.
 pub(super) fn decide(
     account: &Account,
     policy: SchemaPolicy,
@@ -29,7 +30,8 @@ pub(super) fn decide(
 ) -> Decision {
     let versions = record.versions();
     if let (Some(schema), Some((version, key))) = (request.schema(), record.missing()) {
-        // Most producers bring the newest version, which needs no earlier one.
+        // Most producers send the latest schema version, which can be answered without reading
+        // earlier versions.
         if let SchemaQuery::Bring(_) | SchemaQuery::Replicate(_) = request.query
             && let Some(latest) = versions.latest()
             && (latest.schema.kind, &latest.schema.data) == (schema.kind, &schema.data)
@@ -37,7 +39,8 @@ pub(super) fn decide(
         {
             return Decision::Answer(Ok(Some(latest.version)));
         }
-        // What has been read cannot be evicted until the rest is there.
+        // Check memory first, because the versions read so far cannot be evicted until all the
+        // others have been read.
         let bytes = versions.size() as u64;
         return match account.admit(Kind::Consumers, asker(&request.id), bytes) {
             Ok(()) => Decision::Fetch(version, key),
@@ -97,7 +100,7 @@ fn bring(
     policy: SchemaPolicy,
     now: Now,
 ) -> Decision {
-    // A known schema needs no copy of all versions.
+    // Look for a known schema first, which avoids cloning all versions.
     if versions.validate(schema).is_ok()
         && let Some(version) = versions.find(schema)
     {
@@ -117,7 +120,8 @@ fn bring(
     }
 }
 
-/// Checks a consumer against the last version before a deletion, so that it can read its backlog.
+/// Checks a consumer's schema against the last version before the schema was deleted, so that the
+/// consumer can still read its backlog.
 pub(super) fn check_deleted(
     policy: SchemaPolicy,
     schema: &Schema,

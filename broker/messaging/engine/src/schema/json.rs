@@ -9,10 +9,10 @@ pub(super) const MAX_JSON_DEPTH: usize = 400;
 
 const TRAILING: &str = "text follows after the definition";
 
-/// Reads a definition.
+/// Parses a schema definition as JSON.
 ///
 /// # Errors
-/// Why the text is not JSON, or that it is nested too deeply.
+/// Returns the reason if the text is not JSON, or is nested too deeply.
 pub(super) fn parse(text: &[u8]) -> Result<Value, String> {
     let text = without_comments(text)?;
     let mut reader = Deserializer::from_slice(&text);
@@ -26,7 +26,7 @@ pub(super) fn parse(text: &[u8]) -> Result<Value, String> {
     }
 }
 
-/// Valid JSON without the white space between its tokens. The order of attributes is kept.
+/// Removes the whitespace between the tokens of valid JSON, keeping the order of attributes.
 pub(super) fn compact(mut json: &[u8]) -> Vec<u8> {
     let mut compacted = Vec::with_capacity(json.len());
     while let Some(token) = next_token(&mut json) {

@@ -8,10 +8,10 @@ use serde_json::value::RawValue;
 
 use super::{Schema, SchemaError, SchemaType, json};
 
-/// The text of a part without a definition.
+/// The JSON text for a key or value schema that has no definition.
 const NO_DEFINITION: &str = r#""""#;
 
-/// `{"key":...,"value":...}`.
+/// Formats a `KEY_VALUE` schema as the admin API's JSON text: `{"key":...,"value":...}`.
 pub(super) fn to_text(schema: &Schema) -> Result<String, SchemaError> {
     let (key, value) = split(schema)?;
     let (key, value) = (part_text(&key), part_text(&value));
@@ -30,8 +30,9 @@ fn part_text(part: &Schema) -> String {
     }
 }
 
-/// The binary definition. Attributes keep their order and white space is dropped, which gives the bytes that a Java
-/// producer sends for the same schema, and so the same version.
+/// Converts the admin API's JSON text to the binary definition. Attributes keep their order and
+/// whitespace is dropped, so the bytes, and therefore the version, match what a Java producer sends
+/// for the same schema.
 pub(super) fn from_text(text: &str) -> Result<Bytes, SchemaError> {
     let invalid = |reason: String| {
         SchemaError::Invalid(format!(
@@ -86,7 +87,7 @@ fn component(schema: &Schema, role: &str, data: Bytes) -> Result<Schema, SchemaE
         all.find(|(key, _)| *key == name)
             .map(|(_, value)| value.as_str())
     };
-    // Without a type it is plain bytes.
+    // A key or value schema without a type means plain bytes.
     let kind = match property("type") {
         None => SchemaType::None,
         Some(name) => SchemaType::from_name(name).ok_or_else(|| {

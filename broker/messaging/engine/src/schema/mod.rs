@@ -32,7 +32,8 @@ use super::name::TopicName;
 pub const MAX_SCHEMA: usize = 1 << 20;
 /// Most versions that a topic's schema may have since it was last deleted.
 pub const MAX_VERSIONS: usize = 1000;
-/// Most bytes of those versions, which a check has in memory together.
+/// Maximum total size of a topic's schema versions, in bytes. A compatibility check holds them all
+/// in memory.
 pub const MAX_ALL_VERSIONS: usize = 4_000_000;
 
 /// The name under which a topic's schemas are kept: one for all partitions of a topic, persistent or not.
@@ -40,35 +41,35 @@ pub const MAX_ALL_VERSIONS: usize = 4_000_000;
 pub struct SchemaId(String);
 
 impl SchemaId {
-    /// The id of a topic.
+    /// Returns the schema id of a topic.
     pub fn of(topic: &TopicName) -> SchemaId {
         let base = topic.base();
         let name = base.split_once("://").map_or(base, |(_, name)| name);
         SchemaId(name.to_owned())
     }
 
-    /// `tenant/namespace/topic`.
+    /// Returns the id as `tenant/namespace/topic`.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The key of its [`SchemaRecord`].
+    /// Returns the metadata key of the schema's [`SchemaRecord`].
     pub fn key(&self) -> String {
         Table::Schema.key(self)
     }
 
-    /// What the keys of its earlier versions begin with.
+    /// Returns the prefix of the metadata keys of the schema's earlier versions.
     pub fn version_prefix(&self) -> String {
         Table::SchemaVersion.below(self)
     }
 
-    /// The id that the key of a version is for.
+    /// Extracts the schema id from the metadata key of a schema version.
     fn from_version_key(key: &str) -> Option<SchemaId> {
         let (id, _) = Table::SchemaVersion.name(key)?.rsplit_once('/')?;
         Some(SchemaId(id.to_owned()))
     }
 
-    /// The id that the key of a record is for.
+    /// Extracts the schema id from the metadata key of a schema record.
     pub fn from_key(key: &str) -> Option<SchemaId> {
         Table::Schema.name(key).map(|id| SchemaId(id.to_owned()))
     }
@@ -143,14 +144,14 @@ impl SchemaType {
         (SchemaType::External, "EXTERNAL"),
     ];
 
-    /// The type of a number of the protocol.
+    /// Returns the schema type with this protocol number.
     pub fn from_number(number: i32) -> Option<SchemaType> {
         let mut all = Self::NAMES.iter();
         all.find(|(kind, _)| *kind as i32 == number)
             .map(|(kind, _)| *kind)
     }
 
-    /// The type of a name as REST has it, `KEY_VALUE` and so on.
+    /// Returns the schema type with this REST API name, such as `KEY_VALUE`.
     pub fn from_name(name: &str) -> Option<SchemaType> {
         // Plain bytes have no number of their own in the protocol.
         let name = if name == "BYTES" { "NONE" } else { name };
@@ -158,7 +159,7 @@ impl SchemaType {
         all.find(|(_, own)| *own == name).map(|(kind, _)| *kind)
     }
 
-    /// The name that REST has for it.
+    /// Returns the type's name in the REST API.
     pub fn name(self) -> &'static str {
         let mut all = Self::NAMES.iter();
         all.find(|(kind, _)| *kind == self)
@@ -251,14 +252,15 @@ impl Schema {
         }
     }
 
-    /// Approximate bytes in memory. An empty property takes some too.
+    /// Returns the schema's approximate size in memory, in bytes, including a fixed overhead per
+    /// property.
     pub fn size(&self) -> usize {
         let properties = self.properties.iter();
         let properties = properties.map(|pair| pair.0.len() + pair.1.len() + size_of_val(pair));
         self.data.len() + properties.sum::<usize>()
     }
 
-    /// About what checking it takes for a moment, in bytes.
+    /// Returns the approximate temporary memory needed to parse and check the schema, in bytes.
     pub fn parsed_size(&self) -> u64 {
         self.size() as u64 + crate::cost::json_tree(&self.data)
     }

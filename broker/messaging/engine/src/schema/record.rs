@@ -1,12 +1,12 @@
-//! How the versions of a schema lie in the metadata store.
+//! The layout of a schema's versions in the metadata store.
 //!
-//! The *record* has the newest version, and one compare-and-set of it commits each change. Before
-//! that, the versions that leave the record are copied to keys of their own, `SERIES-NUMBER`. A copy
-//! is of a version that is committed already, so writers that race or repeat store the same bytes.
-//! The *series* is the store's version of the record at the first copy: a late writer cannot touch
-//! a schema that was erased and made anew.
+//! The schema's main key, the *record*, holds the latest version, and a single compare-and-set on
+//! it commits each change. Before that, the versions that leave the record are copied to their own
+//! keys, named `SERIES-NUMBER`. Only committed versions are copied, so racing or retrying writers
+//! store the same bytes. The *series* is the record's store version at the time of the first copy,
+//! so a late writer cannot affect a schema that was erased and recreated.
 //!
-//! Before [`Feature::SchemaKeys`] the record has all versions, and a deletion drops them.
+//! Before [`Feature::SchemaKeys`], the record holds all versions, and a deletion drops them.
 
 use std::ops::Range;
 
@@ -17,30 +17,32 @@ use vela_base::format::{Feature, Format};
 use super::versions::unreadable;
 use super::{MAX_VERSIONS, SchemaError, SchemaId, StoredSchema, Versions};
 
-/// The fields of a record after those of [`Versions`]. All are 0 until a version has its own key.
+/// The protobuf fields that a stored schema record has in addition to [`Versions`]. All are 0 until
+/// a version gets its own metadata key.
 #[derive(Clone, PartialEq, Message)]
 struct KeyRange {
     #[prost(uint64, tag = "3")]
     series: u64,
-    /// The versions below this are deleted.
+    /// Schema versions below this number are deleted.
     #[prost(uint64, tag = "4")]
     first: u64,
-    /// The versions below this have keys of their own.
+    /// Schema versions below this number are stored under their own metadata keys.
     #[prost(uint64, tag = "5")]
     end: u64,
 }
 
-/// The record of a schema, and those of its earlier versions that have been read.
+/// A schema's main metadata record, with the earlier versions that have been read so far.
 #[derive(Clone, Debug)]
 pub struct SchemaRecord {
     id: SchemaId,
     versions: Versions,
     series: u64,
-    /// The versions that `versions` lacks. All below its end have keys of their own.
+    /// The version numbers not yet read into `versions`. All versions below the range's end are
+    /// stored under their own keys.
     unread: Range<u64>,
 }
 
-/// The writes of one change.
+/// The metadata writes that make up one schema change.
 #[derive(Clone, Debug)]
 pub struct SchemaChange {
     /// Keys and values to store first, in any order and without a condition.
@@ -92,19 +94,22 @@ impl SchemaRecord {
         &self.id
     }
 
-    /// Always has the newest version. A check needs all, so nothing may be [missing](Self::missing).
+    /// Returns the versions read so far, which always include the latest. A compatibility check
+    /// needs all versions, so none may be [missing](Self::missing).
     pub fn versions(&self) -> &Versions {
         &self.versions
     }
 
-    /// Where an earlier version is, deleted or not. The key is absent for the number of a deletion.
+    /// Returns the metadata key of an earlier version, even a deleted one. The key does not exist
+    /// if the number was used by a deletion.
     pub fn key_of(&self, version: u64) -> Option<String> {
         (version < self.unread.end).then(|| format!("{}{version}", self.prefix(self.series)))
     }
 
-    /// If the schema is deleted: its last version, and the key of that.
+    /// Returns the last version of a deleted schema and its metadata key; `None` if the schema is
+    /// not deleted.
     pub(super) fn last_deleted(&self) -> Option<(u64, String)> {
-        // The deletion has used up a number.
+        // Go back two numbers, because the deletion itself used up a version number.
         let version = self.versions.next().checked_sub(2)?;
         self.versions
             .latest()
@@ -118,7 +123,8 @@ impl SchemaRecord {
         Some((self.unread.start, self.key_of(self.unread.start)?))
     }
 
-    /// Takes the [missing](Self::missing) version; `None` if it has been erased meanwhile.
+    /// Adds the next [missing](Self::missing) version. `found` is `None` if that version has been
+    /// erased in the meantime.
     pub fn fill(&mut self, found: Option<StoredSchema>) {
         if let Some((_, stored)) = self.unread.next().zip(found) {
             self.versions.insert(stored);
@@ -147,7 +153,8 @@ impl SchemaRecord {
         };
         let leaves = |it: &&StoredSchema| (self.unread.end..end).contains(&it.version);
         let mut leaving = self.versions.all().iter().filter(leaves).peekable();
-        // A record with a series proves the format, of which this broker may not have heard yet.
+        // A record with a series proves that the storage format allows version keys, even if this
+        // broker has not seen the format upgrade yet.
         if self.series == 0 && (leaving.peek().is_none() || !format.allows(Feature::SchemaKeys)) {
             return SchemaChange {
                 copies: Vec::new(),
@@ -164,7 +171,8 @@ impl SchemaRecord {
         }
     }
 
-    /// Whether no record will ever name this key, which existed before this one was read.
+    /// Returns whether a version key is an orphan that no record will ever refer to. The key must
+    /// have existed before this record was read.
     pub fn is_leftover(&self, key: &str, stored: u64) -> bool {
         !key.starts_with(&self.prefix(self.series_at(stored)))
     }

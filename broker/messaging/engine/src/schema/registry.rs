@@ -22,26 +22,26 @@ use crate::message::{ToSession, ToShard};
 use crate::time::Now;
 use vela_base::invariant::broken;
 
-/// Requests that wait on one core; more are refused.
+/// Maximum number of pending schema requests per core. Further requests are rejected.
 const MAX_WAITING: usize = 4096;
-/// Bytes of the schemas in those requests.
+/// Maximum total size of the schemas in pending requests, in bytes.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 /// Bytes of cached versions, per core. All cores together keep at most a sixteenth of the working size.
 const MAX_KEPT: usize = 32 << 20;
 /// Attempts at a compare-and-set that conflicts with other changes.
 const MAX_TRIES: u32 = 8;
 
-/// Numbers that are searched for the last version of a deleted schema.
+/// Maximum number of version numbers searched backward for the last version of a deleted schema.
 const REPEATED_DELETIONS: u64 = 16;
 
-/// What an id waits for.
+/// The metadata read that a schema's pending requests are waiting for.
 #[derive(Debug)]
 enum State {
     /// The record is being read.
     Reading {
-        /// It has changed meanwhile.
+        /// Whether the record has changed since the read started.
         stale: bool,
-        /// The copies of a change that has lost against another.
+        /// The version keys written by a change that then lost its compare-and-set.
         copied: Vec<String>,
     },
     /// An earlier version is being read: its number and its key.
@@ -53,16 +53,16 @@ enum State {
 struct NewVersion {
     version: u64,
     change: SchemaChange,
-    /// The copies that are stored.
+    /// Number of version copies that have been stored so far.
     copied: usize,
     /// The old record's version in the store.
     expected: u64,
 }
 
-/// The requests for one id, in order.
+/// The pending requests for one schema id, in order, each with its memory charge.
 type Waiting = VecDeque<(SchemaRequest, Charge)>;
 
-/// An id whose requests wait for the metadata store.
+/// A metadata read in flight for one schema id, and the requests that wait for it.
 #[derive(Debug)]
 struct Busy {
     state: State,
@@ -70,7 +70,8 @@ struct Busy {
     waiting: Waiting,
 }
 
-/// A write of a new version. The first request has caused it, and the others need a write too.
+/// A write of a new schema version in flight. The first waiting request caused it, and the other
+/// requests also need a write.
 #[derive(Debug)]
 struct Write {
     new: NewVersion,
@@ -79,7 +80,8 @@ struct Write {
 }
 
 impl Write {
-    /// No producer gets the new version before all brokers have it, since a consumer may ask any of them for it.
+    /// Returns whether a decision must wait for this write. No producer gets the new version before
+    /// all brokers have it, because a consumer may request it from any broker.
     fn delays(&self, decision: &Decision) -> bool {
         match decision {
             Decision::Answer(Ok(Some(version))) => *version >= self.new.version,
@@ -88,7 +90,7 @@ impl Write {
     }
 }
 
-/// The registry of one core.
+/// The schema registry of one core, which serves the schema ids that the core coordinates.
 #[derive(Debug, Default)]
 pub(crate) struct Registry {
     cache: SchemaCache,
@@ -96,7 +98,7 @@ pub(crate) struct Registry {
     writes: BTreeMap<SchemaId, Write>,
     tokens: BTreeMap<u64, SchemaId>,
     next_token: u64,
-    /// The cached versions.
+    /// The memory charge for the cached schema versions.
     charge: Charge,
     waiting: FixedShares<MAX_WAITING>,
     waiting_bytes: FixedShares<MAX_WAITING_BYTES>,
@@ -228,7 +230,7 @@ impl Registry {
         tries: u32,
     ) {
         if let Some(busy) = self.busy.get_mut(&id) {
-            // A write has conflicted while another request reads.
+            // A write hit a version conflict while a read was already in flight, so join that read.
             busy.waiting.extend(waiting);
             if let State::Reading { stale, copied: all } = &mut busy.state {
                 *stale = true;
@@ -273,7 +275,7 @@ impl Registry {
         });
     }
 
-    /// The store has read an earlier version for the first request that waits.
+    /// Handles an earlier schema version that was read for the first waiting request.
     fn fetched(
         &mut self,
         cx: &mut Context,
@@ -302,14 +304,16 @@ impl Registry {
         }
     }
 
-    /// The record of a deleted schema, unless the key is read to complete it.
+    /// Returns the cached record if the schema is deleted, unless `key` is being read to fill in
+    /// the record's missing versions.
     fn deleted(&mut self, id: &SchemaId, key: &str) -> Option<&SchemaRecord> {
         let record = &self.cache.get(id)?.record;
         (record.last_deleted().is_some() && record.missing().is_none_or(|it| it.1 != key))
             .then_some(record)
     }
 
-    /// The next version in which to look for a deleted schema. Each repeated deletion has used up a number.
+    /// Returns the next earlier version, and its key, to search for a deleted schema. Each repeated
+    /// deletion has used up a version number.
     fn before_deletion(&mut self, id: &SchemaId, version: u64, key: &str) -> Option<(u64, String)> {
         let record = self.deleted(id, key)?;
         let earlier = version
@@ -318,12 +322,13 @@ impl Registry {
         Some((earlier, record.key_of(earlier)?))
     }
 
-    /// An id stays busy with its token until the store answers it.
+    /// Removes and returns the pending read that belongs to a metadata request's `token`.
     fn take(&mut self, token: u64) -> Option<(SchemaId, Busy)> {
         self.busy.remove_entry(&self.tokens.remove(&token)?)
     }
 
-    /// The store has read a value and its version, or found none.
+    /// Handles the result of a metadata read: the value and its version, or `None` if the key is
+    /// missing.
     pub(crate) fn read_done(
         &mut self,
         cx: &mut Context,
@@ -379,7 +384,8 @@ impl Registry {
         self.work(cx, id, waiting, tries, now);
     }
 
-    /// The store has applied a change, or another change came first (`Ok(false)`).
+    /// Handles the result of a metadata write. `Ok(false)` means that a concurrent change won the
+    /// compare-and-set.
     pub(crate) fn store_done(
         &mut self,
         cx: &mut Context,
@@ -463,8 +469,9 @@ impl Registry {
         }
     }
 
-    /// Keeps the cache within its limit, which gives way to other state as buffers do, and charges
-    /// it. Busy ids stay, because their changes must be noticed.
+    /// Evicts cached schemas down to the cache limit, which shrinks under memory pressure, and
+    /// updates the memory charge. Schemas with a pending read or write stay cached, because their
+    /// changes must be noticed.
     pub(crate) fn shrink(&mut self, cx: &Context) {
         if self.cache.bytes() > 0 {
             let limit = cx.account.part(16 * u64::from(cx.cores), MAX_KEPT as u64);
@@ -480,8 +487,8 @@ impl Registry {
     }
 }
 
-/// Who is charged for a request. A tenant's consumers need their schemas even while it gets nothing
-/// else.
+/// Returns the owner charged for a schema request. This is the tenant's consumer share, because
+/// consumers need schemas even when the tenant is otherwise out of memory.
 pub(super) fn asker(id: &SchemaId) -> Owner {
     Owner::consumers_of(cost::tenant_of(id.as_str()))
 }

@@ -5,7 +5,7 @@ use vela_proto::ServerError;
 use super::{Schema, SchemaId};
 use crate::client::{ClientRef, Route, SessionRef};
 
-/// The requester.
+/// The sender of a schema request, which receives the result.
 #[derive(Copy, Clone, Debug)]
 pub enum Requester {
     /// A topic at which a producer or consumer is being opened.
@@ -17,7 +17,7 @@ pub enum Requester {
     },
     /// A session: GET_SCHEMA or GET_OR_CREATE_SCHEMA.
     Session {
-        /// The session.
+        /// The session that sent the request.
         session: SessionRef,
         /// The id of the session's request.
         request_id: u64,
@@ -29,7 +29,7 @@ pub enum Requester {
 pub enum SchemaQuery {
     /// GET_SCHEMA: a version, or the newest.
     Get(Option<u64>),
-    /// The same for a version that must not be deleted.
+    /// Like `Get`, but does not return a version that has been deleted.
     GetLive(u64),
     /// The schema of a producer, or of GET_OR_CREATE_SCHEMA.
     Bring(Schema),
@@ -37,7 +37,7 @@ pub enum SchemaQuery {
     Replicate(Schema),
     /// The schema of a consumer.
     Consume {
-        /// The schema.
+        /// The consumer's schema.
         schema: Schema,
         /// The topic has no clients and no entries, so the schema may be added.
         idle: bool,
@@ -54,14 +54,14 @@ pub enum SchemaQuery {
 pub struct SchemaRequest {
     /// The schema that the request is about.
     pub id: SchemaId,
-    /// The requester.
+    /// The sender, which receives the result.
     pub requester: Requester,
-    /// The request.
+    /// The schema operation to perform.
     pub query: SchemaQuery,
 }
 
 impl SchemaRequest {
-    /// What checking its schema takes for a moment.
+    /// Returns the temporary memory needed to check the request's schema, in bytes.
     pub(super) fn parsed_bytes(&self) -> u64 {
         self.schema().map_or(0, Schema::parsed_size)
     }

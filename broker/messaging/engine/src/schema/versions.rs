@@ -8,12 +8,12 @@ use super::{
     MAX_ALL_VERSIONS, MAX_VERSIONS, Schema, SchemaError, SchemaPolicy, SchemaType, Strategy, check,
 };
 
-/// One version.
+/// One stored version of a topic's schema.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub struct StoredSchema {
     /// The version's number, from 0.
     pub version: u64,
-    /// The schema.
+    /// The schema of this version.
     pub schema: Schema,
     /// When it was added, milliseconds since the Unix epoch.
     pub added_ms: u64,
@@ -32,7 +32,7 @@ pub enum Put {
 }
 
 impl Put {
-    /// The version.
+    /// Returns the schema's version number, whether it was found or added.
     pub fn version(self) -> u64 {
         match self {
             Put::Exists(version) | Put::Added(version) => version,
@@ -40,9 +40,11 @@ impl Put {
     }
 }
 
-/// The versions of a topic's schema since its last deletion: those that new ones are checked against.
+/// The versions of a topic's schema since its last deletion. New schemas are checked for
+/// compatibility against these versions.
 ///
-/// A deletion uses up a number. Numbers are never reused, unless the schema's key is deleted.
+/// A deletion uses up a version number. Numbers are never reused, unless the schema's metadata key
+/// is deleted.
 #[derive(Clone, Eq, PartialEq, Debug, Default)]
 pub struct Versions {
     next: u64,
@@ -118,7 +120,7 @@ impl Versions {
         })
     }
 
-    /// A value with all versions.
+    /// Serializes all versions as a metadata store value.
     pub fn write(&self) -> Bytes {
         Self::encode(self.next, &self.all).into()
     }
@@ -155,7 +157,7 @@ impl Versions {
         self.next
     }
 
-    /// Adds an earlier version that was stored apart.
+    /// Inserts an earlier version that was stored under its own metadata key.
     pub(super) fn insert(&mut self, stored: StoredSchema) {
         let at = self.all.partition_point(|it| it.version < stored.version);
         self.all.insert(at, stored);
@@ -177,7 +179,7 @@ impl Versions {
         self.all.get(at.ok()?)
     }
 
-    /// The version of this schema, if it has one.
+    /// Returns the version number of `schema`, if an equal schema is stored.
     pub fn find(&self, schema: &Schema) -> Option<u64> {
         self.find_compared(&check::Compared::new(schema), schema)
     }
@@ -327,7 +329,7 @@ impl Versions {
         }
     }
 
-    /// Drops all versions. Returns the number that the deletion uses up.
+    /// Deletes all versions, and returns the version number that the deletion uses up.
     pub fn delete(&mut self) -> u64 {
         self.all.clear();
         let marker = self.next;

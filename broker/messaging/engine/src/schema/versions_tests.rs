@@ -262,7 +262,7 @@ fn a_stored_definition_that_java_refuses_stays_usable() {
     assert!(matches!(changed, Err(SchemaError::Incompatible(_))));
     let unreadable = avro(&[("a", r#""type":"Undefined""#)]);
     assert!(versions.validate(&unreadable).is_err());
-    // Other topics refuse it.
+    // Topics without such a stored version reject the invalid definition.
     for mut other in [Versions::default(), stored(&[&avro(&[("a", INT)])])] {
         let put = other.put(old.clone(), Strategy::AlwaysCompatible, 0);
         assert!(matches!(put, Err(SchemaError::Invalid(_))));

@@ -10,7 +10,7 @@ use crate::message::ShardId;
 use crate::reply::Urls;
 use crate::settings::ServiceAddress;
 
-/// The listener of a client that names `wanted`, which may be empty.
+/// Resolves the advertised listener for a client that requested `wanted`, which may be empty.
 pub(super) fn listener<'a>(
     conn: &Connection,
     cx: &'a Context,
@@ -21,7 +21,8 @@ pub(super) fn listener<'a>(
     found.map_err(|text| (ServerError::NotAllowedError, format!("The broker {text}")))
 }
 
-/// Where the clients of a listener find a shard of this broker, and whether they keep the address that they have.
+/// Returns the URLs at which a listener's clients reach a shard on this broker, and whether they
+/// should keep using their current address.
 pub(super) fn of_this_broker(
     conn: &Connection,
     cx: &Context,
@@ -51,7 +52,7 @@ pub(super) fn of_this_broker(
     (urls, through)
 }
 
-/// Where the clients of one of this broker's listeners find another broker.
+/// Returns the URLs of another broker for the clients of one of this broker's listeners.
 pub(super) fn of_peer(cx: &Context, peer: &Peer, listener: &str) -> Result<Urls, Failure> {
     let service = &peer.service;
     let listener = match listener == cx.service.listeners.internal {
@@ -62,7 +63,8 @@ pub(super) fn of_peer(cx: &Context, peer: &Peer, listener: &str) -> Result<Urls,
     if let Some(host) = &service.advertised
         && listener == service.listeners.internal
     {
-        // Only the peer knows which of its cores has a shard.
+        // Use the other broker's first open port, because only that broker knows which of its cores
+        // has a shard.
         let mut ports = [service.port].into_iter().chain(service.core_ports.clone());
         let port = ports.find(|port| *port != 0).unwrap_or(0);
         complete(&mut urls, host, port, service);
@@ -77,7 +79,8 @@ pub(super) fn of_peer(cx: &Context, peer: &Peer, listener: &str) -> Result<Urls,
     Ok(urls)
 }
 
-/// The listener of a connection, if its port tells. A listener without a port of its own is chosen in each lookup.
+/// Returns a connection's listener if the local port identifies it. A listener without its own port
+/// is instead named in each lookup.
 pub(super) fn listener_of_port<'a>(conn: &Connection, cx: &'a Context) -> Option<&'a str> {
     let listeners = &cx.service.listeners;
     let name = listeners.find("", conn.local.port()).ok()?;
@@ -88,7 +91,8 @@ pub(super) fn listener_of_port<'a>(conn: &Connection, cx: &'a Context) -> Option
     (!is_shared).then_some(name)
 }
 
-/// Where the clients of a released shard go without a lookup (PIP-307). Without addresses they look the topic up.
+/// Returns the URLs of a moved shard's new broker, so that clients reconnect without a lookup
+/// (PIP-307). If the URLs are empty, clients look the topic up.
 pub(super) fn assigned(conn: &Connection, cx: &Context, shard: ShardId) -> Urls {
     let urls = || {
         let peer = cx.cluster.as_ref()?.peer(cx.routing.assigned(shard)?)?;

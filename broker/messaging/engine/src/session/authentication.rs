@@ -17,16 +17,20 @@ use crate::reply;
 use crate::time::Now;
 use vela_base::invariant::broken;
 
-/// Time from accepting a connection to CONNECTED, in milliseconds. Then it is closed.
+/// Maximum time from accepting a connection to sending CONNECTED, in milliseconds. Slower
+/// connections are closed.
 const HANDSHAKE_MS: u64 = 10_000;
-/// PINGs and PONGs before CONNECT. One more closes the connection, so that PONGs cannot pile up.
+/// Maximum number of PINGs and PONGs before CONNECT. One more closes the connection, so that PONG
+/// responses cannot pile up.
 const PINGS: u8 = 8;
-/// Bytes of credentials in one command. Longer ones are refused without being verified.
+/// Maximum size of the credentials in one command, in bytes. Longer credentials are rejected
+/// without verification.
 const CREDENTIALS_MAX: usize = 32 << 10;
 /// Time from the expiry of a token to the challenge, in milliseconds. OAuth2 clients count a token's lifetime from
 /// when they received it, and would answer an immediate challenge with the same token.
 const CHALLENGE_DELAY_MS: u64 = 2000;
-/// The original principal of Pulsar's WebSocket proxy. It means that the connection acts for itself.
+/// The placeholder original principal that Pulsar's WebSocket proxy sends. It means that the
+/// connection acts on its own behalf.
 const WEBSOCKET_PROXY: &str = "__websocket_dummy_original_principle";
 
 enum State {
@@ -61,12 +65,12 @@ enum Original {
     Itself,
 }
 
-/// The state of a session if authentication is on.
+/// The authentication state of a session, which exists only if authentication is enabled.
 pub(super) struct Authentication {
     state: State,
     /// The deadline of the state, or the next check for expiry; monotonic milliseconds.
     due: Option<u64>,
-    /// The peer answers challenges.
+    /// Whether the client supports refreshing its credentials through AUTH_CHALLENGE.
     can_refresh: bool,
     principal: Option<Principal>,
     /// The identity that answers a challenge: the peer's, or that of the client whose credentials the peer forwards.
@@ -76,7 +80,8 @@ pub(super) struct Authentication {
 }
 
 impl Authentication {
-    /// When the peer is to be challenged, on the wall clock.
+    /// Returns the time at which the client must be challenged for fresh credentials, in Unix
+    /// milliseconds.
     fn challenge_ms(&self) -> Option<u64> {
         let expires = self.refreshable.as_ref()?.expires_ms?;
         Some(expires.saturating_add(CHALLENGE_DELAY_MS))
@@ -98,7 +103,8 @@ impl Authentication {
 }
 
 impl Session {
-    /// On a connected session, `None` means that authentication is off.
+    /// Returns the authenticated principal. On a connected session, `None` means that
+    /// authentication is disabled.
     pub(super) fn principal(&self) -> Option<&Principal> {
         self.authentication.as_ref()?.principal.as_ref()
     }
@@ -166,7 +172,7 @@ impl Session {
         self.verify(cx, credentials);
     }
 
-    /// AUTH_RESPONSE. An unsolicited one closes the connection.
+    /// Handles an AUTH_RESPONSE command. An unsolicited response closes the connection.
     pub(super) fn auth_response(
         &mut self,
         cx: &mut Context,
@@ -207,7 +213,7 @@ impl Session {
         });
     }
 
-    /// The credentials that were being verified are valid.
+    /// Continues the handshake or refresh after the credentials were verified successfully.
     fn verified(&mut self, cx: &mut Context, identity: Identity, now: Now) {
         let Some(auth) = &mut self.authentication else {
             broken!("credentials were verified although authentication is off");
@@ -270,8 +276,8 @@ impl Session {
         auth.watch_expiry(cx, now);
         self.holds.reading = true;
         self.connected(cx);
-        // Even if something else holds the connection: this makes the runtime lift its limits for unauthenticated
-        // peers.
+        // Report the connection as resumed even if it is throttled for another reason, so that the
+        // runtime lifts its limits for unauthenticated clients.
         cx.effects.resumed.push(self.conn.id);
     }
 
@@ -286,7 +292,8 @@ impl Session {
         self.conn.close(cx);
     }
 
-    /// Handles a deadline or an expiry, if one is due. Returns the next timer if it has set one.
+    /// Handles a due authentication deadline or credential expiry. Returns the time of the next
+    /// check, if one was scheduled.
     pub(super) fn check_authentication(&mut self, cx: &mut Context, now: Now) -> Option<u64> {
         let auth = self
             .authentication

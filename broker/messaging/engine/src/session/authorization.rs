@@ -20,10 +20,11 @@ enum Named<'a> {
     Subscription(&'a str, &'a str),
 }
 
-/// The operation that a command needs permission for, its resource, and the id of the response. `None` if it needs no
-/// permission.
+/// Returns the operation that a command needs permission for, its resource, and the id for the
+/// response. Returns `None` if the command needs no permission.
 ///
-/// The match names every type, so a new command does not compile until it has a row.
+/// The match lists every command type, so a new command does not compile until it is classified
+/// here.
 #[rustfmt::skip]
 fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, Named<'_>, u64)> {
     use Named::{Namespace, Subscription, Topic};
@@ -68,7 +69,8 @@ fn required(kind: Type, command: &BaseCommand) -> Option<(Operation, Named<'_>, 
         // The commands below concern only the connection.
         Type::Connect | Type::AuthResponse | Type::Ping | Type::Pong => None,
 
-        // Every role may open transactions. Those that add to one are checked topic by topic in `transactions`.
+        // Every role may open transactions. Commands that add topics to a transaction are checked
+        // per topic in `transactions`.
         Type::TcClientConnectRequest | Type::NewTxn | Type::AddPartitionToTxn | Type::AddSubscriptionToTxn
         | Type::EndTxn | Type::EndTxnOnPartition | Type::EndTxnOnSubscription | Type::WatchTcAssignments
         | Type::WatchTcAssignmentsClose => None,
@@ -92,7 +94,8 @@ pub(super) fn response_id(kind: Type, command: &BaseCommand) -> Option<u64> {
     required(kind, command).map(|(_, _, id)| id)
 }
 
-/// True if the command may be carried out. Otherwise it has been refused.
+/// Checks the permission for a command. Returns `true` if the command may proceed; otherwise an
+/// error response has been sent.
 pub(super) fn authorize(
     session: &mut Session,
     cx: &mut Context,
@@ -134,7 +137,8 @@ pub(super) fn authorize(
     false
 }
 
-/// Checks that the connection's principal may do this now. The error is the reason why not.
+/// Checks that the connection's principal may perform `operation` on `resource`. The error is the
+/// reason for the denial.
 pub(super) fn permits(
     session: &Session,
     cx: &Context,
@@ -165,7 +169,8 @@ pub(super) fn check_and_record(
     })
 }
 
-/// Clients expect the refusal of some commands in the command's own response type.
+/// Sends the error for a rejected command, using the command's own response type where clients
+/// expect that.
 pub(super) fn refuse_command(
     conn: &mut Connection,
     cx: &mut Context,

@@ -19,7 +19,8 @@ use crate::time::Now;
 const END_OF_TOPIC_VERSION: i32 = 9;
 /// Since this protocol version a peer understands ACTIVE_CONSUMER_CHANGE.
 const ACTIVE_CONSUMER_VERSION: i32 = 12;
-/// Producers closed by the broker that a connection remembers for a while. Beyond this, the oldest are forgotten.
+/// Maximum number of broker-closed producers that a connection remembers. Beyond this, the oldest
+/// are evicted.
 const MAX_CLOSED_BY_BROKER: usize = 50_000;
 
 impl Session {
@@ -150,8 +151,8 @@ impl Session {
         self.succeed(cx, request_id);
     }
 
-    /// Refuses a SUBSCRIBE. After a temporary refusal, which any move of a shard can cause, the C++ client takes its
-    /// consumer for connected. It subscribes again only after CLOSE_CONSUMER.
+    /// Rejects a SUBSCRIBE. After a temporary error, which any shard move can cause, the C++ client
+    /// still considers its consumer connected, and resubscribes only after CLOSE_CONSUMER.
     pub(super) fn refuse_consumer(
         &mut self,
         cx: &mut Context,
@@ -189,8 +190,8 @@ impl Session {
         }
     }
 
-    /// Removes a producer that the broker closes, and notifies its client. SENDs that cross the notice are dropped for
-    /// a while.
+    /// Removes a producer that the broker closes, and notifies the client. SENDs that race with the
+    /// notification are dropped for a while.
     pub(super) fn closed_by_broker(&mut self, cx: &mut Context, client: ClientRef, now: Now) {
         let removed = self.producers.remove(&client.id);
         if self.closed_by_broker.len() >= MAX_CLOSED_BY_BROKER
@@ -202,7 +203,8 @@ impl Session {
                 .lapses
                 .report(Lapse::ClosedProducers, subject, now);
         }
-        // For one keep-alive interval, as in Pulsar; for the default one where keep-alive is off.
+        // Remember the closed producer for one keep-alive interval, as Pulsar does, or for the
+        // default interval if keep-alive is off.
         let seconds = match cx.settings.keep_alive_interval_seconds {
             0 => 30,
             seconds => u64::from(seconds),
@@ -260,22 +262,24 @@ impl Session {
         cx.post_to_topic(route, ToTopic::CloseProducer { client, request_id });
     }
 
-    /// A SEND has reached a topic that does not know its producer. That is normal only if it crossed our
-    /// CLOSE_PRODUCER.
+    /// Handles a SEND that reached a topic which does not know its producer. This is a protocol
+    /// error, unless the SEND raced with the broker's CLOSE_PRODUCER.
     pub(super) fn no_such_producer(&mut self, cx: &mut Context, client: ClientRef) {
         if !self.was_closed(client) {
             self.conn.protocol_error(cx);
         }
     }
 
-    /// Whether the broker has recently closed this producer, or a later one with its id: SENDs to the former core of a
-    /// shard may be answered after the producer was opened and closed again on the next.
+    /// Returns whether the broker recently closed this producer, or a later producer with the same
+    /// id. SENDs to a shard's former core may be answered after the producer was reopened and
+    /// closed again on the new core.
     fn was_closed(&self, client: ClientRef) -> bool {
         let closed = self.closed_by_broker.get(&client.id);
         closed.is_some_and(|closed| closed.incarnation >= client.incarnation)
     }
 
-    /// CLOSE_PRODUCER and CLOSE_CONSUMER exist since version 5; older peers lose the connection.
+    /// Sends CLOSE_PRODUCER or CLOSE_CONSUMER. Clients before protocol version 5 lack these
+    /// commands, so their connection is closed instead.
     fn notify_closed(&mut self, cx: &mut Context, command: &BaseCommand) {
         if self.conn.peer.version >= 5 {
             self.conn.send(cx, command);
@@ -285,7 +289,8 @@ impl Session {
     }
 }
 
-/// Forgets the oldest eighth, so that the search is rare. Returns the time until which they were to be remembered.
+/// Evicts the oldest eighth of the closed producers, so that eviction is rare. Returns the latest
+/// expiry time among the evicted entries.
 fn forget_oldest(closed: &mut BTreeMap<u64, ClosedByBroker>) -> u64 {
     let mut by_age: Vec<_> = closed.iter().map(|(id, it)| (it.until, *id)).collect();
     let (_, &mut last, _) = by_age.select_nth_unstable(closed.len() / 8);

@@ -57,7 +57,8 @@ impl Session {
         match cx.metadata.check_partition(&name) {
             PartitionCheck::Plain => Ok((name, auto)),
             PartitionCheck::Partition => Ok((name, true)),
-            // The partition is being added, and its shard waits for that.
+            // The partition is still being added. Accept the request, because the shard holds it
+            // until the partition exists.
             check
                 if check.is_unlisted()
                     && cx.cluster.is_some()
@@ -94,7 +95,7 @@ impl Session {
         }
     }
 
-    /// PRODUCER.
+    /// Handles a PRODUCER command: validates it and forwards it to the topic.
     pub(super) fn open_producer(
         &mut self,
         cx: &mut Context,
@@ -206,7 +207,7 @@ impl Session {
         cx.post_to_topic(route, ToTopic::CloseProducer { client, request_id });
     }
 
-    /// SUBSCRIBE.
+    /// Handles a SUBSCRIBE command: validates it and forwards it to the topic.
     pub(super) fn open_consumer(
         &mut self,
         cx: &mut Context,
@@ -265,7 +266,8 @@ impl Session {
         let schema = open_schema(schema.filter(|_| !any_schema))?;
         let create_subscription = cx.auto_subscriptions(&topic);
         let properties = subscribe.subscription_properties.into_iter();
-        // The limit counts bytes of keys and values, so a frame full of empty pairs passes it. The map merges them.
+        // The metadata size limit counts only key and value bytes, so a frame full of empty pairs
+        // would pass it. Collecting into a map merges such duplicates.
         let metadata = subscribe.metadata.into_iter();
         let metadata = BTreeMap::from_iter(metadata.map(|pair| (pair.key, pair.value)));
         let earliest = proto::command_subscribe::InitialPosition::Earliest as i32;
@@ -326,7 +328,7 @@ fn not_allowed<T>(text: impl Into<String>) -> Result<T, Failure> {
     Err((ServerError::NotAllowedError, text.into()))
 }
 
-/// The bytes that pairs take in memory.
+/// Returns the memory used by a list of key-value pairs, in bytes.
 fn memory_of(pairs: &[proto::KeyValue]) -> usize {
     let size = |pair: &proto::KeyValue| pair.key.len() + pair.value.len() + size_of_val(pair);
     pairs.iter().map(size).sum()
@@ -411,7 +413,7 @@ fn check_subscribe(
     Ok(())
 }
 
-/// The schema of PRODUCER or SUBSCRIBE.
+/// Converts and checks the schema that a PRODUCER or SUBSCRIBE command carries.
 fn open_schema(schema: Option<&proto::Schema>) -> Result<OpenSchema, Failure> {
     match schema.map(Schema::from_wire) {
         None => Ok(OpenSchema::Absent),

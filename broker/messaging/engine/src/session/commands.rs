@@ -42,7 +42,7 @@ impl Session {
         if authorization::authorize(self, cx, kind, &command, now) {
             self.request(cx, kind, command, frame, now);
         }
-        // A held frame comes here again.
+        // A deferred frame is handled again later, so drop the copy that was kept for rechecking.
         if let Some(id) = kept.filter(|_| self.conn.held_frame.is_some()) {
             rechecks::forget(&mut self.conn, id);
         }
@@ -117,7 +117,7 @@ impl Session {
         Some(())
     }
 
-    /// Ends the handshake.
+    /// Completes the handshake: charges the connection's memory to its owner, and sends CONNECTED.
     pub(super) fn connected(&mut self, cx: &mut Context) {
         match ConnectionCharge::reserve(cx, memory::owner(self, Kind::Connections)) {
             Ok(charge) => self.charge = charge,
@@ -222,7 +222,7 @@ impl Session {
         });
     }
 
-    /// An unknown consumer id ends the connection here, as it does in Pulsar 5.0.1.
+    /// Handles CONSUMER_STATS. An unknown consumer id closes the connection, as in Pulsar 5.0.1.
     fn consumer_stats(&mut self, cx: &mut Context, stats: &proto::CommandConsumerStats) {
         if self.consumers.contains_key(&stats.consumer_id) {
             let request_id = stats.request_id;

@@ -23,7 +23,8 @@ pub(super) enum Stage {
     Connected,
     /// The credentials of CONNECT are being verified, and frames wait.
     Authenticating,
-    /// The broker stops. Frames are not read, and the connection is closed when its SENDs are answered.
+    /// The broker is shutting down. Frames are not read, and the connection is closed once its
+    /// SENDs are answered.
     Draining,
     /// Frames are ignored from now on.
     Closing,
@@ -38,19 +39,21 @@ impl Stage {
 
 pub(super) struct Connection {
     pub(super) me: SessionRef,
-    /// Its slot on the core that has it now.
+    /// The connection's id on the core that currently serves it.
     pub(super) id: ConnId,
     pub(super) peer: Peer,
     pub(super) local: SocketAddr,
     pub(super) stage: Stage,
-    /// A frame that waits for the close of the id that it names, or for the next turn.
+    /// A deferred frame, which waits for the close of the producer or consumer id that it names, or
+    /// for the next event loop iteration.
     pub(super) held_frame: Option<Box<Frame>>,
-    /// Set if that is an ACK of which a part was handled.
+    /// The progress of a large ACK, if `held_frame` is an ACK that has been partly handled.
     pub(super) long_ack: Option<Box<super::long_ack::LongAck>>,
     /// LOOKUPs that wait on this core until their shard has an owner.
     pub(super) owner_lookups: u32,
     pub(super) rechecks: Sparse<Rechecks>,
-    /// The current command was refused before, and that refusal has been counted.
+    /// Whether the current command is being retried after a rejection that has already been
+    /// counted.
     pub(super) is_repeating: bool,
     pub(super) out: OutBuf,
     /// The runtime has been notified of the output.
@@ -75,12 +78,13 @@ impl Connection {
         }
     }
 
-    /// Whether the peer is this broker's pump, which reads topics for other clusters.
+    /// Returns whether this is the in-process connection of the replication sender (pump), which
+    /// reads topics for other clusters.
     pub(super) fn is_pump(&self) -> bool {
         self.local == replication::LOCAL_ADDRESS
     }
 
-    /// Notifies the runtime of pending output, once until that is sent.
+    /// Notifies the runtime that output is pending, at most once until the output is sent.
     pub(super) fn touch(&mut self, cx: &mut Context) {
         if !self.dirty && !self.out.is_empty() {
             self.dirty = true;
@@ -106,7 +110,7 @@ impl Connection {
         self.send(cx, &reply::error(request_id, error, message));
     }
 
-    /// Enters the last stage, and counts a handshake that did not finish.
+    /// Enters the `Closing` stage, and counts a failed connection if the handshake did not finish.
     pub(super) fn begin_closing(&mut self, cx: &mut Context) {
         let before = std::mem::replace(&mut self.stage, Stage::Closing);
         let failed = matches!(before, Stage::Start | Stage::Authenticating);
@@ -123,7 +127,7 @@ impl Connection {
         }
     }
 
-    /// See [`Stage::Draining`].
+    /// Stops handling frames for a graceful shutdown. See [`Stage::Draining`].
     pub(super) fn drain(&mut self) {
         (self.stage, self.held_frame, self.long_ack) = (Stage::Draining, None, None);
     }

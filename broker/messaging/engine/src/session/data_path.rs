@@ -22,13 +22,15 @@ use vela_log::Position;
 const SMALLEST_IN_BATCH: u32 = 6;
 
 impl Session {
-    /// SEND: checked here, stored by the topic, answered in the order of the SENDs.
+    /// Handles a SEND: validates it and forwards it to its topic. Responses are sent in the order
+    /// of the SENDs.
     pub(super) fn publish(&mut self, cx: &mut Context, frame: Frame, now: Now) {
         let Ok(send) = hot::SendView::parse(frame.command()) else {
             return self.conn.protocol_error(cx);
         };
         let Some(client) = self.producers.get(&send.producer_id) else {
-            // A SEND that crosses our CLOSE_PRODUCER is dropped; the client sends it again when it has reconnected.
+            // Drop a SEND that raced with the broker's CLOSE_PRODUCER. The client resends it after
+            // reconnecting.
             if self
                 .closed_by_broker
                 .get(&send.producer_id)
@@ -87,7 +89,8 @@ impl Session {
         );
     }
 
-    /// FLOW: unknown consumers are ignored, an impossible number ends the connection.
+    /// Handles a FLOW. Unknown consumers are ignored, and an invalid number of permits closes the
+    /// connection.
     pub(super) fn flow(&mut self, cx: &mut Context, frame: &Frame) {
         let Ok(flow) = hot::FlowView::parse(frame.command()) else {
             return self.conn.protocol_error(cx);
@@ -112,7 +115,7 @@ impl Session {
         }
     }
 
-    /// ACK: unknown consumers are ignored, even with a request id.
+    /// Handles an ACK. An ACK for an unknown consumer is ignored, even if it has a request id.
     pub(super) fn ack(&mut self, cx: &mut Context, frame: Frame, now: Now) {
         if let Some(rest) = self.conn.long_ack.take() {
             return rest.advance(self, cx, frame);
@@ -177,7 +180,8 @@ impl Session {
         );
     }
 
-    /// A consumer could not read an entry.
+    /// Handles an ACK with a validation error, by which a consumer reports that it discarded an
+    /// unreadable entry.
     #[cold]
     fn note_discarded(
         &self,
@@ -194,8 +198,9 @@ impl Session {
         }
     }
 
-    /// Whether a receipt is for a producer that was closed meanwhile. A brittle client would attribute it to the next
-    /// producer with that id, and close its connection over the wrong sequence id.
+    /// Returns whether a receipt must be dropped because its producer was closed in the meantime.
+    /// The C++ and Go clients (`brittle`) would attribute it to the next producer with that id, and
+    /// close the connection over the wrong sequence id.
     fn is_stale(&self, client: ClientRef) -> bool {
         self.conn.peer.brittle
             && !self.closed_by_broker.is_empty()
@@ -258,7 +263,8 @@ impl Session {
         let exposed = self.conn.peer.reads_entry_metadata
             && cx.settings.exposing_broker_entry_metadata_to_client_enabled;
         for mut delivery in run.drain(..) {
-            // The consumer's window was charged for the entry as it is stored.
+            // Use the entry's stored size, before stripping broker metadata, because that is what
+            // the consumer's delivery window was charged.
             cost += delivery.data.len() + ENTRY_COST;
             let metadata = entry::broker_metadata_len(&delivery.data);
             if metadata > 0 && !exposed {
@@ -299,7 +305,7 @@ impl Session {
         }
     }
 
-    /// The bytes of the output that the pool has admitted.
+    /// Returns how many bytes of the pending output are charged to the output memory pool.
     pub(super) fn pooled_bytes(&self) -> u64 {
         let consumers = self
             .unwritten
@@ -311,8 +317,9 @@ impl Session {
         admitted.sum::<u64>().min(self.conn.out.len() as u64)
     }
 
-    /// Reports to the topics that the bytes delivered to their consumers are written, which opens the windows. Those that
-    /// are still in the output stay with the consumers that were served last.
+    /// Reports the delivered bytes that were written to the socket to their topics, which reopens
+    /// the consumers' delivery windows. Bytes still in the output buffer are attributed to the
+    /// consumers that were served last.
     pub(super) fn report_written(&mut self, cx: &mut Context) {
         let mut written = match self.conn.out.len() as u64 {
             0 => u64::MAX,
@@ -348,7 +355,7 @@ impl Session {
     }
 }
 
-/// Why a SEND is refused regardless of its topic, if it is.
+/// Returns the error for a SEND that is invalid regardless of its topic.
 fn refusal(send: &hot::SendView, entry: &Entry<'_>, client: &Client) -> Option<Refusal> {
     if send.has_message_id {
         let text = "a SEND may name its message id on a shadow topic only";
@@ -366,7 +373,8 @@ fn refusal(send: &hot::SendView, entry: &Entry<'_>, client: &Client) -> Option<R
     };
     let authorized = client.authorized.as_ref();
     if marker_type.is_some() && authorized.is_some_and(|it| !it.replicates()) {
-        // Other clusters would take it for this broker's, and move subscriptions.
+        // Other clusters would treat the marker as written by this broker, and move their
+        // replicated subscriptions.
         let text = "only replicators may send markers: leave marker_type unset";
         return Some((ServerError::NotAllowedError, text));
     }

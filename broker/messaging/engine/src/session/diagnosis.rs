@@ -1,7 +1,8 @@
-//! What holds a connection, and since when.
+//! Tracks why a connection is throttled, and since when, for diagnosis.
 //!
-//! A limiter holds and releases a connection many times a second, so its state at one instant says little. Holds of
-//! one kind with short gaps between them count as one episode. A connection that was never held has no history.
+//! A rate limiter throttles and resumes a connection many times a second, so its state at one
+//! instant says little. Throttling for one reason with only short gaps counts as one episode. A
+//! connection that was never throttled has no history.
 
 use vela_limiter::Reason;
 
@@ -10,13 +11,14 @@ use crate::admin::diagnosis::{Cause, Usage, Wait};
 use crate::context::Context;
 use crate::time::Now;
 
-/// A gap of this length ends an episode, milliseconds.
+/// An unthrottled gap of this many milliseconds ends a throttling episode.
 const GAP_MS: u64 = 1000;
 
-/// Whether a kind of hold applies to a session.
+/// A predicate that tells whether a session is throttled for a particular cause.
 type Applies = fn(&Holds) -> bool;
 
-/// The kinds of holds. [`Reason::PendingBytes`] has three sources, each with a remedy of its own.
+/// The causes of throttling, each with its predicate. [`Reason::PendingBytes`] is split into three
+/// causes, because each has a different remedy.
 static KINDS: [(Cause, Applies); 10] = [
     (Cause::Memory, |h| h.memory),
     (Cause::PendingRequests, |h| {
@@ -36,7 +38,8 @@ static KINDS: [(Cause, Applies); 10] = [
     }),
 ];
 
-/// Holds of one kind in quick succession. Times are monotonic milliseconds.
+/// A period in which a connection was throttled for one cause with only short gaps. Times are
+/// monotonic milliseconds.
 #[derive(Debug, Clone, Copy)]
 struct Episode {
     began_ms: u64,
@@ -51,11 +54,11 @@ impl Episode {
     }
 }
 
-/// The last episode of each kind.
+/// The most recent throttling episode for each cause.
 #[derive(Debug, Default)]
 pub(super) struct History {
     episodes: [Option<Episode>; KINDS.len()],
-    /// One of the episodes is in a hold now.
+    /// Whether the connection is currently throttled for any cause.
     held: bool,
 }
 
@@ -69,7 +72,7 @@ impl Holds {
         self.throttle.holds(Reason::PendingBytes) > own
     }
 
-    /// To be called when a hold has begun.
+    /// Updates the throttling history. Must be called whenever throttling starts.
     #[cold]
     pub(super) fn record(&mut self, now: Now) {
         let mut history = self.history.take().unwrap_or_default();
@@ -89,7 +92,7 @@ impl Holds {
         self.history = Some(history);
     }
 
-    /// To be called when a hold may have ended.
+    /// Updates the throttling history. Must be called whenever throttling may have ended.
     #[inline]
     pub(super) fn record_releases(&mut self, now: Now) {
         if self.history.as_ref().is_some_and(|history| history.held) {
@@ -97,9 +100,11 @@ impl Holds {
         }
     }
 
-    /// The current episodes. `output`: the pending bytes of output.
+    /// Returns the connection's current throttling episodes as diagnosis results. `output` is the
+    /// number of pending output bytes.
     pub(super) fn waits(&mut self, cx: &Context, output: usize, now: Now) -> Vec<Wait> {
-        // A hold that the session inherited at the handshake has not been recorded yet.
+        // Throttling that the session inherited from its core at the handshake has not been
+        // recorded yet.
         if !self.throttle.may_read() {
             self.record(now);
         }

@@ -6,15 +6,16 @@ use super::{Session, layouts};
 use crate::context::Context;
 use crate::message::{SessionRef, ToTopic};
 
-/// Producers and consumers of an ended session that are closed in one turn.
+/// Maximum number of producers and consumers of an ended session that are closed per event loop
+/// iteration.
 const CLOSES_PER_TURN: usize = 32;
 
-/// The sessions without a socket that still have clients.
+/// The sessions whose socket is closed, but whose producers and consumers are still being closed.
 #[derive(Default)]
 pub(super) struct Ending(VecDeque<Box<Session>>);
 
 impl Ending {
-    /// The socket is closed: releases what the session has opened.
+    /// Starts releasing a session's producers, consumers and watches after its socket has closed.
     pub(super) fn begin(&mut self, cx: &mut Context, mut session: Box<Session>) {
         session.conn.begin_closing(cx);
         session.holds.throttle.end(&mut cx.counters.holds);
@@ -25,7 +26,7 @@ impl Ending {
         }
     }
 
-    /// Closes the next part.
+    /// Closes the next batch of producers and consumers of the oldest ended session.
     #[inline]
     pub(super) fn advance(&mut self, cx: &mut Context) {
         if self.0.front_mut().is_some_and(|it| close_clients(it, cx)) {
@@ -42,11 +43,13 @@ impl Ending {
     }
 }
 
-/// True if none is left.
+/// Closes up to `CLOSES_PER_TURN` producers and consumers of a session. Returns `true` if none is
+/// left.
 fn close_clients(session: &mut Session, cx: &mut Context) -> bool {
     let request_id = None;
     for _ in 0..CLOSES_PER_TURN {
-        // Also producers whose close waits for the log: no client is left to answer, and their names must be free.
+        // This includes producers whose close is waiting for the log: no client is left to answer,
+        // and their names must be freed.
         if let Some((id, producer)) = session.producers.pop_first() {
             let (client, route) = (session.client_ref(&producer, id), producer.route);
             cx.post_to_topic(route, ToTopic::CloseProducer { client, request_id });
@@ -55,12 +58,14 @@ fn close_clients(session: &mut Session, cx: &mut Context) -> bool {
                 cx.post_to_topic(route, ToTopic::CloseConsumer { client, request_id });
             }
         } else {
-            // Last, so that the holder of a name has left its topic when the answer to a probe arrives there.
+            // Fail the liveness probes last, so that the producer or consumer holding a name has
+            // left its topic by the time the probe's result arrives.
             session.liveness.fail_probes(cx);
             return true;
         }
     }
-    // Openings wait, so that a client that comes back does not find its own consumers in the way.
+    // Defer new producers and consumers, so that a reconnecting client does not conflict with its
+    // own old consumers.
     cx.turn_units = 0;
     false
 }

@@ -27,16 +27,17 @@ use crate::time::Now;
 use vela_base::invariant::broken;
 use vela_base::sparse::Empty;
 
-/// Segments in the layout updates of one turn. The remaining updates follow in the next turns.
+/// Maximum number of segments in the layout updates sent per event loop iteration. Remaining
+/// updates follow in later iterations.
 const SEGMENTS_PER_TURN: usize = 4096;
-/// Segments in a response that cost one unit of the turn.
+/// Number of segments in a response that cost one unit of the per-iteration command budget.
 pub(super) const SEGMENTS_PER_UNIT: u32 = 256;
 
 /// A topic whose layout a client follows.
 #[derive(Debug)]
 struct Followed {
     topic: TopicName,
-    /// The client has named it as a scalable one.
+    /// Whether the client addressed the topic as a scalable topic.
     is_scalable: bool,
     _charge: Charge,
 }
@@ -54,7 +55,7 @@ pub(super) struct Layouts {
     changed: BTreeSet<u64>,
     /// Assignments of members that have not been sent.
     shares: BTreeMap<u64, Share>,
-    /// The session is queued to send updates in this turn or the next.
+    /// Whether the session is queued to send updates in this event loop iteration or the next.
     queued: bool,
 }
 
@@ -69,7 +70,8 @@ impl Empty for Layouts {
         queued: false,
     };
 
-    /// Unsent changes matter only for what is followed.
+    /// Ignores unsent changes, which only matter while their layout, watch or group is still
+    /// followed.
     fn is_empty(&self) -> bool {
         self.followed.is_empty()
             && self.watches.is_empty()
@@ -93,7 +95,8 @@ impl Layouts {
     }
 }
 
-/// SCALABLE_TOPIC_LOOKUP. The client waits without a timeout, so every path sends a response.
+/// Handles SCALABLE_TOPIC_LOOKUP. The client waits without a timeout, so every code path must send
+/// a response.
 pub(super) fn look_up(
     session: &mut Session,
     cx: &mut Context,
@@ -214,8 +217,9 @@ fn creation_refusal(cx: &Context, topic: &TopicName) -> Option<String> {
     Some(obstacle.text(topic))
 }
 
-/// Lets the connection follow one more layout, group or list, whose names take so many bytes. The topic need not exist,
-/// so the connection's owner is charged.
+/// Checks the limits for following one more layout, group or topic list, and reserves its memory.
+/// `names` is the size of its names in bytes. The connection's owner is charged, because the topic
+/// may not exist.
 pub(super) fn admit(session: &Session, cx: &Context, names: u64) -> Result<Charge, Failure> {
     let (limit, layouts) = (
         cx.settings.max_clients_per_connection as usize,
@@ -235,7 +239,7 @@ pub(super) fn admit(session: &Session, cx: &Context, names: u64) -> Result<Charg
     Err((ServerError::TooManyRequests, text))
 }
 
-/// Whether `id` still refers to `topic`.
+/// Returns whether the client's layout id `id` still refers to `topic`.
 pub(super) fn follows(session: &Session, id: u64, topic: &str) -> bool {
     let followed = session.layouts.followed.get(&id);
     followed.is_some_and(|followed| followed.topic.as_str() == topic)
@@ -288,7 +292,7 @@ fn send_layout(
     session.conn.send(cx, &layout_update(update));
 }
 
-/// SCALABLE_TOPIC_CLOSE, which has no answer.
+/// Handles SCALABLE_TOPIC_CLOSE, which stops following a layout and has no response.
 pub(super) fn unfollow(session: &mut Session, cx: &mut Context, id: u64) {
     let followed = session.layouts.change(|layouts| {
         layouts.changed.remove(&id);
@@ -300,7 +304,7 @@ pub(super) fn unfollow(session: &mut Session, cx: &mut Context, id: u64) {
     }
 }
 
-/// SCALABLE_TOPIC_SUBSCRIBE.
+/// Handles SCALABLE_TOPIC_SUBSCRIBE, which joins a consumer group.
 pub(super) fn join_group(
     session: &mut Session,
     cx: &mut Context,
@@ -384,7 +388,8 @@ pub(super) fn close_all(session: &mut Session, cx: &mut Context) {
     }
 }
 
-/// Sends changes while the peer reads and the budget of `left` segments lasts. True if only the budget stopped it.
+/// Sends pending updates while the client keeps reading and the budget of `left` segments lasts.
+/// Returns `true` if updates remain only because the budget ran out.
 pub(super) fn send_updates(session: &mut Session, cx: &mut Context, left: &mut usize) -> bool {
     while session.conn.stage == Stage::Connected && session.conn.out.len() < WRITTEN_BELOW {
         if *left == 0 {
@@ -404,8 +409,8 @@ pub(super) fn send_updates(session: &mut Session, cx: &mut Context, left: &mut u
                 continue;
             };
             let (topic, partitions) = (topic.clone(), cx.metadata.partitions(topic.base()));
-            // An error after the first layout would make the client drop the topic. Without one it keeps its
-            // partitions.
+            // Send no error after the first layout, because the client would drop the topic.
+            // Without an update, it keeps its current partitions.
             if let Ok(dag) = layout_of(cx, &topic, *is_scalable, Ok(partitions)) {
                 *left = left.saturating_sub(dag.segments.len());
                 send_layout(session, cx, id, (&topic, dag));
@@ -477,7 +482,7 @@ pub(super) fn answer_member(
 }
 
 impl Sessions {
-    /// A topic has other segments than before.
+    /// Queues a layout update for every session that follows a topic whose segments have changed.
     pub(crate) fn layout_changed(&mut self, cx: &Context, topic: &str) {
         for (target, id) in cx.followers.of(topic) {
             if let Some(session) = self.find(target) {
@@ -487,7 +492,8 @@ impl Sessions {
         }
     }
 
-    /// A group has assigned a share to one of its members, or refused the member.
+    /// Handles a consumer group's new segment assignment for a member, or its rejection of the
+    /// member.
     pub(super) fn assigned(
         &mut self,
         cx: &mut Context,
@@ -539,7 +545,8 @@ impl Sessions {
         }
     }
 
-    /// Sends layout changes to their followers, at the end of a turn.
+    /// Sends pending layout changes to the sessions that follow them, at the end of an event loop
+    /// iteration.
     pub(super) fn send_layout_updates(&mut self, cx: &mut Context) {
         let mut left = SEGMENTS_PER_TURN;
         while left > 0

@@ -1,16 +1,20 @@
-//! Liveness of a peer: the keep-alive, and probes. A topic probes the holder of a name when a newcomer wants that name.
+//! Client liveness: the keep-alive, and probes. A topic probes the connection that holds a producer
+//! or consumer name when another client requests that name.
 //!
-//! Silence closes a connection only if the broker could have received a frame. While the broker does not read a socket
-//! for its own reasons it cannot see a PONG, so the silence is *excused*. The runtime detects a peer that has left
-//! meanwhile, by polling each connection that it does not read. Two holds are the peer's fault and excuse less:
+//! Silence closes a connection only if the broker could have received a frame. While the broker
+//! itself has paused reading a socket, it cannot see a PONG, so the silence is *excused*. The
+//! runtime detects a client that disconnects meanwhile, by polling each connection that it does not
+//! read. Two kinds of throttling are the client's fault, and excuse less:
 //!
-//! * Unread output (`Reason::OutboundFull`) excuses nothing, but any byte that the socket takes is a sign of life.
-//! * A rate limiter charges everything that was read, and a cap on the debt would give tokens away, so a debt may last
-//!   years. The excuse ends after [`RATE_EXCUSES`] intervals without a frame.
+//! * Unread output (`Reason::OutboundFull`) excuses nothing, but any byte that the socket accepts
+//!   is a sign of life.
+//! * A rate limiter charges everything that was read, and a cap on the debt would give tokens away,
+//!   so a debt may last years. The excuse ends after [`RATE_EXCUSES`] intervals without a frame.
 //!
-//! The keep-alive is Pulsar's (<https://pulsar.apache.org/docs/developing-binary-protocol/#keep-alive>). Pulsar never
-//! closes a connection that it does not read for silence, but `connectionLivenessCheckTimeoutMillis` closes it
-//! regardless.
+//! The keep-alive is Pulsar's
+//! (<https://pulsar.apache.org/docs/developing-binary-protocol/#keep-alive>). Pulsar's keep-alive
+//! never closes a connection whose reading is paused, but `connectionLivenessCheckTimeoutMillis`
+//! closes it regardless.
 
 use vela_codec::encode;
 
@@ -21,25 +25,27 @@ use crate::message::{Prober, ToCore, ToShard};
 use crate::time::Now;
 use vela_base::sparse::Sparse;
 
-/// Keep-alive intervals without a frame after which a rate limit no longer excuses silence. Five minutes by default,
-/// which is ten times the clients' default send timeout, so few live clients that are dropped have messages to resend.
+/// Number of keep-alive intervals without a frame after which a rate-limited connection is subject
+/// to the keep-alive timeout again. By default that is five minutes, ten times the clients' default
+/// send timeout, so a live client that is dropped rarely has messages to resend.
 const RATE_EXCUSES: u64 = 10;
 /// The interval for [`RATE_EXCUSES`] if the keep-alive is off, in milliseconds.
 const NO_INTERVAL_MS: u64 = 30_000;
-/// An unread connection is excused at least this often, in milliseconds. So the peer may be unable to answer a probe
-/// that starts this soon after an excuse.
+/// Maximum interval, in milliseconds, at which the runtime reports that a connection is not being
+/// read. A client may be unable to answer a probe that starts this soon after such a report.
 const EXCUSES_MS: u64 = 500;
 
-/// Times are monotonic milliseconds.
+/// The keep-alive and liveness probe state of one connection. Times are monotonic milliseconds.
 #[derive(Debug)]
 pub(super) struct Liveness {
     next_keep_alive: u64,
-    /// A keep-alive PING is unanswered, and that is not excused.
+    /// Whether a keep-alive PING is unanswered although the broker was reading the socket.
     pinged: bool,
     probes: Sparse<Vec<Probe>>,
     /// The time of the last sign of life.
     last_alive: u64,
-    /// When the peer's silence was last excused.
+    /// The last time that the client's silence was excused because the broker was not reading the
+    /// socket.
     excused: Option<u64>,
 }
 
@@ -85,7 +91,7 @@ pub(super) fn probe(
         return None;
     };
     if conn.stage == Stage::Closing {
-        // The end of the session answers it.
+        // The probe is answered when the session ends.
         liveness.probes.change(|probes| probes.push(probe));
         return None;
     }
@@ -100,7 +106,7 @@ pub(super) fn probe(
 }
 
 impl Liveness {
-    /// For a connection that was accepted just now.
+    /// Creates the liveness state of a newly accepted connection.
     pub(super) fn new(cx: &Context, now: Now) -> Self {
         Self {
             next_keep_alive: now.ms + interval_ms(cx).unwrap_or(0),
@@ -128,7 +134,8 @@ impl Liveness {
         }
     }
 
-    /// Excuses the silence of a peer whose socket is read according to `rule`.
+    /// Exempts a silent client from the keep-alive timeout while its socket is not fully read. The
+    /// exemption for rate limiting (`ReadRule::Ahead`) is time-limited.
     pub(super) fn excuse(&mut self, cx: &Context, rule: ReadRule, now: Now) {
         let limit = RATE_EXCUSES.saturating_mul(interval_ms(cx).unwrap_or(NO_INTERVAL_MS));
         if rule != ReadRule::Ahead || now.ms.saturating_sub(self.last_alive) <= limit {
@@ -137,8 +144,9 @@ impl Liveness {
         }
     }
 
-    /// Handles the probes whose deadline has passed. Unless the peer's silence is excused or its socket is `unread`,
-    /// a topic's probe closes the connection. Otherwise the peer counts as alive, and the next newcomer probes again.
+    /// Handles the liveness probes whose deadline has passed. A topic's probe closes the
+    /// connection, unless the client's silence is excused or its socket is `unread`. In that case
+    /// the client counts as alive, and the next conflicting client probes again.
     pub(super) fn expire_probes(
         &mut self,
         conn: &mut Connection,
@@ -147,7 +155,7 @@ impl Liveness {
         now: Now,
     ) {
         if conn.stage == Stage::Closing {
-            // The end of the session answers them.
+            // The probes are answered when the session ends.
             return;
         }
         let excused_until = self.excused.map(|at| at.saturating_add(EXCUSES_MS));
@@ -171,7 +179,8 @@ impl Liveness {
         interval_ms(cx).is_some() && self.next_keep_alive <= now.ms
     }
 
-    /// Sends a PING, or closes a connection that has not answered the last one. Returns the time of the next.
+    /// Sends a keep-alive PING, or closes a connection that has not answered the previous PING.
+    /// Returns the time of the next keep-alive.
     pub(super) fn keep_alive(
         &mut self,
         conn: &mut Connection,

@@ -1,5 +1,6 @@
-//! An individual ACK that is too long for one turn. Its frame is held, and its ids go to the topic a part at a time: each in
-//! a turn of its own, after the topic has taken the one before.
+//! Handles an individual ACK that is too large for one event loop iteration. Its frame is deferred,
+//! and its ids go to the topic in parts: one part per iteration, each after the topic has processed
+//! the previous part.
 
 use vela_codec::Frame;
 use vela_codec::hot::{AckMark, AckView};
@@ -10,12 +11,12 @@ use crate::context::Context;
 use crate::message::{AckPart, AckedId, ClientRef, Route, ToTopic};
 use crate::subscription::ack::MAX_WORDS;
 
-/// Bytes of an ACK that is handled at once. A longer one is handled in parts.
+/// Maximum size in bytes of an ACK that is handled in one step. Larger ACKs are handled in parts.
 pub(super) const SHORT_BYTES: usize = 32 << 10;
-/// Ids and words of ack sets in a part, about.
+/// Approximate number of message ids and ack set words in each part of a large ACK.
 const PART_IDS: usize = 2048;
 
-/// What is left of the ACK in the held frame.
+/// The progress of a large ACK whose frame is being handled in parts.
 #[derive(Debug)]
 pub(super) struct LongAck {
     client: ClientRef,
@@ -34,7 +35,7 @@ impl LongAck {
         })
     }
 
-    /// Sends the next part, and has the session hold the rest.
+    /// Sends the next part of the ACK to the topic, and defers the frame again if more ids remain.
     #[cold]
     pub(super) fn advance(
         mut self: Box<Self>,
@@ -46,7 +47,8 @@ impl LongAck {
         while weight < PART_IDS
             && let Some(id) = rest.next()
         {
-            // One word too many is enough for the refusal.
+            // Copy at most one word beyond the limit, which is enough for the topic to reject an
+            // oversized ack set.
             let ack_set = Vec::from_iter(id.ack_set.iter().take(MAX_WORDS + 1));
             let position = Position::new(id.ledger as i64, id.entry as i64);
             weight += 1 + ack_set.len();

@@ -16,8 +16,9 @@ use crate::reply;
 use crate::time::Now;
 use vela_base::invariant::subtract;
 
-/// Unanswered lookups of one connection. At the limit its next frames wait. `TooManyRequests` would make the C++,
-/// Python and Node clients close the connection, with all topics on it.
+/// Maximum number of pending lookups per connection. At the limit, further frames wait. Answering
+/// `TooManyRequests` instead would make the C++, Python and Node clients close the connection,
+/// disrupting all its topics.
 pub(super) const MAX_LOOKUPS: usize = 1000;
 
 pub(super) fn check_namespace(cx: &Context, topic: &TopicName) -> Result<(), Failure> {
@@ -108,7 +109,8 @@ fn answer_partitions(
     }
 }
 
-/// What makes the missing topic of a lookup, and its partitions, if there is memory for it.
+/// Returns the definition and partition count with which a lookup auto-creates its missing topic.
+/// Fails if there is no memory for the topic.
 fn definition(
     session: &Session,
     cx: &Context,
@@ -127,7 +129,8 @@ fn definition(
     Ok((definition, partitions))
 }
 
-/// A layout's id may have been closed, and reused for another topic, while the lookup was in progress.
+/// Returns whether a lookup is still wanted. The client may have closed a layout id, and reused it
+/// for another topic, while the lookup was in progress.
 fn is_current(session: &Session, lookup: Lookup, topic: &str) -> bool {
     match lookup {
         Lookup::Partitions(_) => true,
@@ -156,7 +159,7 @@ pub(super) fn find_broker(conn: &mut Connection, cx: &mut Context, request: &Com
     }
 }
 
-/// The shard and the listener of a valid LOOKUP.
+/// Validates a LOOKUP, and returns the topic's shard and the listener name.
 fn check_lookup(
     conn: &Connection,
     cx: &Context,
@@ -197,7 +200,8 @@ fn owner_of(conn: &Connection, cx: &Context, lookup: &OwnerLookup) -> Option<Bas
 }
 
 impl Sessions {
-    /// Answers a lookup that waits, if its shard has an owner or it must `give_up`. True if it waits no more.
+    /// Answers a waiting lookup if its shard now has an owner, or with an error if `give_up` is
+    /// set. Returns `true` if the lookup is finished.
     pub(crate) fn name_owner(
         &mut self,
         cx: &mut Context,
@@ -224,7 +228,7 @@ impl Sessions {
         true
     }
 
-    /// The owner of a topic could not be asked whether the topic exists.
+    /// Fails a lookup because the topic's owner could not be asked whether the topic exists.
     pub(super) fn topic_unknown(
         &mut self,
         cx: &mut Context,
@@ -241,7 +245,8 @@ impl Sessions {
         }
     }
 
-    /// A shard has reported whether a topic exists. A missing one may become a partitioned or a scalable topic.
+    /// Handles a shard's report on whether a topic exists. A missing topic may be auto-created as a
+    /// partitioned or scalable topic.
     pub(super) fn topic_exists(&mut self, cx: &mut Context, found: &TopicExists, now: Now) {
         let (lookup, topic) = (found.lookup, &found.topic);
         let Some(session) = self.find(found.session) else {
@@ -250,7 +255,7 @@ impl Sessions {
         if !is_current(session, lookup, topic.as_str()) {
             return;
         }
-        // Absent if the client has used one request id twice.
+        // The lookup is missing if the client has used the same request id twice.
         let Some(create) = session.lookups.remove(&lookup) else {
             return;
         };
@@ -281,7 +286,7 @@ impl Sessions {
         cx.ask_topic(topic.clone(), TopicRequest::Define(definition), caller);
     }
 
-    /// A shard has answered a lookup that creates its topic.
+    /// Handles a shard's response to a lookup's request to auto-create its topic.
     pub(super) fn defined(
         &mut self,
         cx: &mut Context,
@@ -304,7 +309,8 @@ impl Sessions {
         let answer = match answer {
             _ if let Some(count) = known => Ok(count),
             Answer::Done if let Some(count) = asked.partitions => Ok(count),
-            // The topic is a plain one, unless this core's metadata lags.
+            // The name belongs to a non-partitioned topic, unless this core's metadata is stale.
+            // Ask the topic to confirm.
             Answer::Exists => {
                 return cx.ask_topic(topic.clone(), TopicRequest::Clients, Caller::Lookup(asked));
             }

@@ -1,4 +1,5 @@
-//! What connections, producers and consumers are charged, and the last resort against output that is not read.
+//! Memory accounting for connections, producers and consumers, and the last-resort closing of
+//! connections that do not read their output.
 
 use vela_limiter::{Account, Charge, Kind, OutOfMemory, Owner};
 
@@ -9,15 +10,16 @@ use crate::cost;
 use crate::message::{OpenConsumer, OpenProducer};
 use crate::time::Now;
 
-/// Bytes of a command that are decoded whatever the account says.
+/// Commands up to this many bytes are decoded without checking the memory account.
 const SHORT_COMMAND: usize = 64 << 10;
-/// How much larger than a command its decoded form can be: an id of 6 bytes becomes a struct of about 100.
+/// The maximum ratio of a decoded command's size to its wire size: a 6-byte message id becomes a
+/// struct of about 100 bytes.
 const EXPANSION: u64 = 16;
 /// For how long a peer may read nothing while other connections wait for the memory of its output, in milliseconds.
 const PATIENCE_MS: u32 = 5000;
 
-/// Whether a command of this length can be decoded within the limit. If not, its connection is closed, because the
-/// request that an error would name is unknown.
+/// Returns whether there is memory to decode a command of this length. If not, the connection is
+/// closed, because an error response would need the undecoded request id.
 #[inline]
 pub(super) fn may_decode(conn: &mut Connection, cx: &mut Context, length: usize) -> bool {
     length <= SHORT_COMMAND || may_decode_long(conn, cx, length)
@@ -34,12 +36,14 @@ fn may_decode_long(conn: &mut Connection, cx: &mut Context, length: usize) -> bo
     fits
 }
 
-/// The charges of a connection's session and socket, in a third of the room of two [`Charge`]s.
+/// The memory charges for a connection's session and socket. This takes a third of the space of two
+/// [`Charge`]s.
 #[derive(Default)]
 pub(super) struct ConnectionCharge(Option<(Account, Owner)>);
 
 impl ConnectionCharge {
-    /// Until its handshake ends, a connection is the broker's.
+    /// Reserves the memory of a connection for `owner`. Until the handshake ends, the owner is the
+    /// broker itself.
     pub(super) fn reserve(cx: &Context, owner: Owner) -> Result<Self, OutOfMemory> {
         let account = &cx.account;
         account.admit(Kind::Connections, owner, cost::CONNECTION)?;
@@ -58,8 +62,9 @@ impl Drop for ConnectionCharge {
     }
 }
 
-/// Who is charged for what a connection has of `kind`: its client's role, or its address if authentication is off. Each
-/// kind is a share of its own, so that a role that holds much else can still connect and free it.
+/// Returns the owner charged for a connection's memory of this `kind`: the client's role, or its IP
+/// address without authentication. Each kind has a separate share, so that a role which holds much
+/// other memory can still connect and free it.
 pub(super) fn owner(session: &Session, kind: Kind) -> Owner {
     let client = match session.principal() {
         Some(principal) => principal
@@ -72,7 +77,8 @@ pub(super) fn owner(session: &Session, kind: Kind) -> Owner {
     Owner::role(&format!("{} of {client}", kind.name()))
 }
 
-/// Admits a producer. Its name is in the session, and twice in the topic.
+/// Reserves the memory of a new producer. The name is charged three times: once in the session and
+/// twice in the topic.
 pub(super) fn of_producer(
     cx: &Context,
     open: OpenProducer,
@@ -87,7 +93,8 @@ pub(super) fn of_producer(
     Ok((Box::new(open), charge.map_err(cost::refusal)?))
 }
 
-/// Admits a consumer. Its topic decides about a new subscription.
+/// Reserves the memory of a new consumer. The memory of a new subscription is admitted separately
+/// by the topic.
 pub(super) fn of_consumer(
     cx: &Context,
     open: OpenConsumer,
@@ -113,7 +120,8 @@ pub(super) fn of_consumer(
     Ok((Box::new(open), charge.map_err(cost::refusal)?))
 }
 
-/// Closes a connection for whose memory others wait, if its peer has stopped reading.
+/// Closes a connection whose client has stopped reading while other connections wait for its output
+/// memory.
 pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
     let conn = &mut session.conn;
     let has_stopped =
@@ -125,10 +133,12 @@ pub(super) fn evict(session: &mut Session, cx: &mut Context, now: Now) {
     }
 }
 
-/// Closes the connections with the most unread output, if that keeps the account full.
+/// Closes the connections with the most unread output, if that output keeps the memory account
+/// full.
 ///
-/// Responses and non-persistent messages cannot wait for the pool of output, so their sum has no other bound. The cores
-/// together leave them a quarter of the headroom, and each spares one connection, so that a large message still passes.
+/// Responses and non-persistent messages cannot wait for the output pool, so their total has no
+/// other bound. All cores together allow them a quarter of the memory headroom, and each core
+/// spares one connection, so that a large message can still be sent.
 pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context, now: Now) {
     let (account, spared) = (&cx.account, cx.account.headroom() / 4);
     if account.held(Kind::Buffers) <= spared || account.used() <= account.full_mark() {
@@ -137,7 +147,7 @@ pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context, now: Now) {
     let cores = u64::from(cx.cores.max(1));
     let excess = account.used().saturating_sub(account.full_mark());
     let unread = |session: &Session| match session.holds.outbound.blocked_for(now) {
-        // A peer that still reads keeps what the pool has admitted.
+        // For a client that is still reading, do not count the output that the pool has admitted.
         ..PATIENCE_MS => session.conn.out.len() as u64 - session.pooled_bytes(),
         _ => session.conn.out.len() as u64,
     };
@@ -146,7 +156,7 @@ pub(crate) fn shed_output(sessions: &mut Sessions, cx: &mut Context, now: Now) {
     let mut stalled: Vec<_> = all
         .filter(|it| it.holds.outbound.blocked && unread(it) > least)
         .collect();
-    // Those that are closing already count first.
+    // Connections that are already closing count first toward the memory to free.
     stalled.sort_by_cached_key(|it| (it.conn.stage == Stage::Closing, unread(it)));
     let total: u64 = stalled.iter().map(|it| unread(it)).sum();
     let mut wanted = excess.min(total.saturating_sub(spared / cores));

@@ -174,7 +174,8 @@ impl Sessions {
         });
     }
 
-    /// Adds a core's part of a topic list. The complete list is filtered at the end of the turn.
+    /// Adds a core's part of a topic list. The complete list is filtered at the end of the event
+    /// loop iteration.
     fn listed(&mut self, cx: &mut Context, target: SessionRef, names: Vec<Arc<str>>) {
         if let Some(session) = self.find(target)
             && session.topic_lists.add_names(&session.conn, cx, names)

@@ -1,7 +1,8 @@
-//! Telling a client that its topic continues on another cluster.
+//! Redirects clients whose topic has migrated to another cluster.
 //!
-//! As in Pulsar, TOPIC_MIGRATED and a close take the place of the answer to PRODUCER or SUBSCRIBE. A client that cannot
-//! follow gets an error for those, and keeps a consumer that is open.
+//! As in Pulsar, TOPIC_MIGRATED and a close command replace the response to PRODUCER or SUBSCRIBE.
+//! A client that cannot follow the redirect gets an error for those commands, and its already open
+//! consumers stay open.
 
 use vela_proto::ServerError;
 use vela_proto::command_topic_migrated::ResourceType;
@@ -17,7 +18,8 @@ use crate::reply::{self, Urls};
 /// Since this protocol version a peer understands TOPIC_MIGRATED.
 const MIGRATION_VERSION: i32 = 20;
 
-/// The broker's own connections, which no port has accepted, reach no other cluster.
+/// Returns whether a client can follow a redirect to another cluster. The broker's in-process
+/// connections (local port 0) cannot.
 fn can_follow(session: &Session) -> bool {
     session.conn.peer.version >= MIGRATION_VERSION && session.conn.local.port() != 0
 }

@@ -1,8 +1,9 @@
-//! Sessions: the broker's end of one connection each.
+//! Sessions, each of which is the broker's end of one client connection.
 //!
-//! A session checks commands, answers those that it can, passes the others to topics as messages, and writes the
-//! replies. It never blocks. It must not confuse two holders of one producer or consumer id, so a frame that names an
-//! id whose close is in progress is held, with all frames after it, until the close is done.
+//! A session validates commands, answers the ones it can, forwards the others to topics as
+//! messages, and writes the responses. It never blocks. It must not confuse two users of the same
+//! producer or consumer id, so a frame that names an id whose close is in progress is deferred,
+//! with all later frames, until the close completes.
 
 mod addresses;
 mod authentication;
@@ -67,14 +68,15 @@ type Failure = (ServerError, String);
 
 #[derive(Debug)]
 enum ClientState {
-    /// The topic has not answered yet. Later commands follow the opening to the topic in order.
+    /// The topic has not yet answered PRODUCER or SUBSCRIBE. Later commands are forwarded to the
+    /// topic in order.
     Opening,
     Open(Opened),
-    /// The client has closed it, and the topic has not finished the close.
+    /// The client has sent a close command, and the topic has not finished the close.
     Closing,
 }
 
-/// What a repeated PRODUCER is answered with. Unused for a consumer.
+/// The data for answering a repeated PRODUCER command for an open producer. Unused for consumers.
 #[derive(Debug, Default)]
 struct Opened {
     name: String,
@@ -114,7 +116,8 @@ struct Client {
     charge: Charge,
 }
 
-/// By id. Boxed, because a node of the map has room for eleven, and most connections have one.
+/// A session's producers or consumers by id. Values are boxed because a B-tree node has space for
+/// eleven, and most connections have only one.
 type Clients = BTreeMap<u64, Box<Client>>;
 
 /// A producer that the broker closed.
@@ -128,7 +131,7 @@ struct ClosedByBroker {
 }
 
 impl Client {
-    /// A client whose opening is being sent to its topic.
+    /// Creates the state of a producer or consumer whose open request is being sent to its topic.
     fn opening(cx: &Context, client: ClientRef, topic: &TopicName, charge: Charge) -> Self {
         Client {
             incarnation: client.incarnation,
@@ -158,11 +161,12 @@ impl Client {
 /// The broker's end of one connection.
 struct Session {
     conn: Connection,
-    /// `None` if authentication is off.
+    /// The authentication state; `None` if authentication is disabled.
     authentication: Option<Box<Authentication>>,
     producers: Clients,
     consumers: Clients,
-    /// Producers that the broker closed: SENDs that cross the CLOSE_PRODUCER are dropped for a while.
+    /// Producers that the broker has closed. SENDs that race with the CLOSE_PRODUCER are dropped
+    /// for a while.
     closed_by_broker: Sparse<BTreeMap<u64, ClosedByBroker>>,
     next_incarnation: u32,
     /// Consumers with delivered bytes that are not yet written to the socket. Some may have been closed since.
@@ -171,7 +175,8 @@ struct Session {
     liveness: Liveness,
     /// Lookups that wait for a topic's shard, and whether each may create a missing topic.
     lookups: Sparse<BTreeMap<Lookup, bool>>,
-    /// A schema request is in progress. Frames wait for its response, which may be long.
+    /// Whether a schema request is pending. Further frames wait for its response, because that
+    /// response may be large.
     awaits_schema: bool,
     layouts: Sparse<Layouts>,
     topic_lists: TopicLists,
@@ -219,14 +224,15 @@ impl Session {
         }
     }
 
-    /// Counts receipts or deliveries of the client with this route, and reports where most of them come from.
+    /// Counts receipts or deliveries by the core they come from, and reports a dominant core so
+    /// that the connection can move there.
     fn count_traffic(&mut self, cx: &mut Context, route: Route, entries: usize, now: Now) {
         if let Some(core) = self.traffic.count(route.core, entries as u32, now) {
             cx.effects.traffic.push((self.conn.id, core));
         }
     }
 
-    /// Handles a frame whose command is of this type; `None` if that cannot be read.
+    /// Handles a frame. `kind` is the command type, or `None` if the type cannot be parsed.
     #[inline]
     fn handle(&mut self, cx: &mut Context, kind: Option<Type>, frame: Frame, now: Now) {
         let Some(kind) = kind else {
@@ -249,7 +255,8 @@ impl Session {
         }
     }
 
-    /// The socket took output. Returns the time of the next watcher update, if one is pending.
+    /// Handles output having been written to the socket. Returns the time of the next topic list
+    /// update, if one is pending.
     fn sent(&mut self, cx: &mut Context, now: Now) -> Option<u64> {
         self.conn.dirty = false;
         if self.conn.out.is_empty() {
@@ -258,7 +265,7 @@ impl Session {
         if self.conn.out.len() <= WRITTEN_BELOW {
             self.report_written(cx);
         }
-        // A peer that is not read because of its unread output shows that it is alive by reading.
+        // A client that is throttled for not reading its output proves that it is alive by reading.
         if self.holds.is_choked() {
             self.liveness.note_alive(cx, now);
         }
@@ -270,7 +277,8 @@ impl Session {
         due
     }
 
-    /// Does what is due. Returns the new timers of watchers, keep-alive and authentication.
+    /// Runs the session's due timers. Returns the next deadlines for topic list watchers,
+    /// keep-alive and authentication.
     fn run_timers(&mut self, cx: &mut Context, now: Now) -> [Option<u64>; 3] {
         if self.holds.end_pause(cx, now) {
             self.settle(cx, now);

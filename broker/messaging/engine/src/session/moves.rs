@@ -1,9 +1,11 @@
-//! Moving a session to another core. Its peer and its topics notice nothing, because it keeps its [`SessionRef`].
+//! Moves a session to another core. The client and its topics are unaffected, because the session
+//! keeps its [`SessionRef`].
 //!
-//! Messages keep their order only between two cores, so nothing of a session may be in the mail when it changes its
-//! place. The old core takes the session out of its table, and asks every core to pause. When all have answered, they
-//! have handled its commands, and the old core has their messages. It sends both to the new core, which tells the
-//! others to resume. [`Move`] has the steps.
+//! Messages are ordered only between a pair of cores, so no message to or from the session may be
+//! in transit when it moves. The old core removes the session from its table, and asks every core
+//! to pause. Once all cores have responded, they have handled the session's commands, and the old
+//! core has received their messages. The old core then sends the session and those messages to the
+//! new core, which tells the other cores to resume. [`Move`] lists the steps.
 
 use std::collections::BTreeMap;
 
@@ -16,29 +18,31 @@ use crate::context::{ConnId, Context};
 use crate::message::{CoreId, Message, Move, Parcel, Route, SessionRef, ToCore, ToSession};
 use crate::time::Now;
 
-/// A session between two cores.
+/// A session in transit between two cores.
 struct Traveller {
     session: Box<Session>,
     socket: Parcel,
     to: CoreId,
-    /// Cores that have not paused yet.
+    /// Number of cores that have not yet confirmed the pause.
     awaited: CoreId,
-    /// Its timers, monotonic milliseconds.
+    /// The deadlines of the session's timers, in monotonic milliseconds.
     timers: Vec<u64>,
     /// The messages that reached the old core after the session had left its table.
     missed: Vec<Message>,
 }
 
-/// What a core keeps about sessions that move or have moved. Each map has at most one entry for a session.
+/// A core's state about sessions that are moving or have moved. Each map has at most one entry per
+/// session.
 #[derive(Default)]
 pub(super) struct Moves {
     leaving: BTreeMap<SessionRef, Traveller>,
     /// The sessions that have moved here, and their connections on this core.
     arrived: FxHashMap<SessionRef, ConnId>,
-    /// Those of them that have ended, with the bytes of their unanswered SENDs. The answers must still come here,
-    /// where the bytes are counted.
+    /// Sessions that moved here and have ended, with the bytes of their unanswered SENDs. The
+    /// responses must still come to this core, where those bytes are counted.
     ended: BTreeMap<SessionRef, u64>,
-    /// The peers of sessions that this core has accepted and that have left it. Statistics ask here for them.
+    /// The client details of sessions that this core accepted and that have moved away. Statistics
+    /// requests still ask this core for them.
     emigrants: BTreeMap<SessionRef, SessionInfo>,
 }
 
@@ -52,7 +56,8 @@ impl Moves {
         self.emigrants.get(&session).cloned()
     }
 
-    /// Keeps a message for a session that is leaving, and returns any other.
+    /// Buffers a message if its session is leaving this core. Otherwise returns the message to be
+    /// handled normally.
     #[inline]
     pub(super) fn intercept(&mut self, message: ToSession) -> Option<ToSession> {
         if !self.leaving.is_empty()
@@ -72,9 +77,10 @@ impl Moves {
         }
     }
 
-    /// SENDs of a session that has ended are answered.
+    /// Records that `bytes` of an ended session's SENDs were answered. After the last one, all
+    /// cores are told to forget the session.
     pub(super) fn answered(&mut self, cx: &mut Context, session: SessionRef, bytes: u64) {
-        // Absent if the session never moved.
+        // The session is not in `ended` if it never moved.
         let Some(unanswered) = self.ended.get_mut(&session) else {
             return;
         };
@@ -88,8 +94,9 @@ impl Moves {
     }
 }
 
-/// Whether a session can move now. It cannot while its core holds something for it: a frame, a lookup, a topic list,
-/// a watch, a layout, a withheld refusal, or an opening that waits for its shard.
+/// Returns whether a session can move to another core now. It cannot while this core has pending
+/// state for it: a deferred frame, a lookup, a topic listing, a watch, a layout, a withheld error,
+/// or a producer or consumer waiting for its shard.
 pub(crate) fn is_possible(sessions: &mut Sessions, conn: ConnId) -> bool {
     sessions.get(conn).is_some_and(|session| {
         let mut clients = session.producers.values().chain(session.consumers.values());
@@ -104,7 +111,8 @@ pub(crate) fn is_possible(sessions: &mut Sessions, conn: ConnId) -> bool {
     })
 }
 
-/// Takes a session out of this core, and asks all cores to pause.
+/// Starts a move: removes the session from this core, and asks all cores to pause their messages to
+/// it.
 pub(crate) fn begin(
     sessions: &mut Sessions,
     cx: &mut Context,
@@ -146,7 +154,8 @@ pub(crate) fn step(sessions: &mut Sessions, cx: &mut Context, step: Move, now: N
         }
         Move::Paused(session) => {
             paused(&mut sessions.moves, cx, session);
-            // Its unanswered bytes no longer count here, and no receipt may be left to release the others.
+            // The session's unanswered bytes no longer count on this core, so re-evaluate
+            // throttling now: no later receipt may arrive to resume the other connections.
             sessions.reconsider_bytes(cx, now);
         }
         Move::Arrive(parcel) => match parcel.downcast() {
@@ -161,7 +170,8 @@ pub(crate) fn step(sessions: &mut Sessions, cx: &mut Context, step: Move, now: N
     }
 }
 
-/// Sends the session on its way when the last core has paused.
+/// Counts one core's pause confirmation, and sends the session to its new core after the last
+/// confirmation.
 fn paused(moves: &mut Moves, cx: &mut Context, session: SessionRef) {
     let Some(traveller) = moves.leaving.get_mut(&session) else {
         return broken!("a core has paused for {session:?}, which is not leaving");

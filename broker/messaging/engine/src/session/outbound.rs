@@ -18,7 +18,7 @@ const HIGH: usize = 8 << 20;
 /// Pending output at which the session resumes.
 const LOW: usize = 1 << 20;
 
-/// Output at which a session whose socket takes no more is held, bytes.
+/// Returns the pending output, in bytes, at which a session with an unwritable socket is throttled.
 pub(super) fn limit(cx: &Context) -> usize {
     match cx.settings.pause_receiving_if_unwritable {
         true => HIGH.min(cx.settings.write_buffer_high_water_mark as usize),
@@ -29,9 +29,9 @@ pub(super) fn limit(cx: &Context) -> usize {
 #[derive(Default, Debug)]
 pub(super) struct Outbound {
     full: Latch,
-    /// The socket took no more when last tried.
+    /// Whether the socket was unwritable at the last write attempt.
     pub(super) blocked: bool,
-    /// Since when, in monotonic milliseconds that wrap around.
+    /// When the socket became unwritable, in wrapping monotonic milliseconds.
     blocked_at: u32,
     cooldown: Option<Box<Cooldown>>,
 }
@@ -43,9 +43,10 @@ impl Outbound {
         }
     }
 
-    /// For how long the socket has taken nothing, in milliseconds.
+    /// Returns how long the socket has been unwritable, in milliseconds.
     pub(super) fn blocked_for(&self, now: Now) -> u32 {
-        // The session may have come from a core whose turn began later.
+        // The difference can be negative if the session moved here from a core whose clock reading
+        // was slightly later.
         let since = (now.ms as u32).wrapping_sub(self.blocked_at).cast_signed();
         if self.blocked {
             since.max(0).cast_unsigned()
@@ -55,7 +56,8 @@ impl Outbound {
     }
 }
 
-/// The time after a peer has resumed reading. Times are monotonic milliseconds.
+/// The PIP-434 cooldown, which rate-limits a client's requests after it resumes reading. Times are
+/// monotonic milliseconds.
 #[derive(Debug, Default)]
 struct Cooldown {
     until: u64,
@@ -67,12 +69,12 @@ struct Cooldown {
 }
 
 impl Holds {
-    /// Whether the session is held because its peer does not read the output.
+    /// Returns whether the session is throttled because its client does not read the output.
     pub(super) fn is_choked(&self) -> bool {
         self.throttle.is_held(Reason::OutboundFull)
     }
 
-    /// Holds or releases the session according to its `pending` bytes of output.
+    /// Throttles or resumes the session according to its `pending` bytes of output.
     pub(super) fn check_output(&mut self, cx: &mut Context, pending: usize, now: Now) {
         let (settings, counts) = (&cx.settings, &mut cx.counters.holds);
         let (throttle, outbound) = (&mut self.throttle, &mut self.outbound);
@@ -102,7 +104,8 @@ impl Holds {
         }
     }
 
-    /// Holds the session above [`HIGH`], after a response that was written later than its request was handled.
+    /// Throttles the session if its output exceeds [`HIGH`]. Called after writing a response that
+    /// was produced asynchronously.
     pub(super) fn check_answers(&mut self, cx: &mut Context, pending: usize, now: Now) {
         if pending > HIGH {
             self.check_output(cx, pending, now);
@@ -143,7 +146,7 @@ impl Holds {
         Some(until)
     }
 
-    /// Ends a pause whose period is over. True if there was one.
+    /// Ends a cooldown pause whose period is over. Returns `true` if a pause was ended.
     pub(super) fn end_pause(&mut self, cx: &mut Context, now: Now) -> bool {
         let Some(cooldown) = &mut self.outbound.cooldown else {
             return false;

@@ -23,9 +23,10 @@ pub(super) struct Peer {
     pub(super) address: SocketAddr,
     /// The negotiated protocol version.
     pub(super) version: i32,
-    /// For statistics.
+    /// The client's version string, used in statistics and to recognize client libraries.
     pub(super) client_version: Box<str>,
-    /// See [`is_brittle`].
+    /// Whether the client closes its whole connection over an error of one topic. See
+    /// [`is_brittle`].
     pub(super) brittle: bool,
     /// How the peer's replicators, if it has any, identify their entries.
     replicator: Replicator,
@@ -52,7 +53,8 @@ impl Peer {
         }
     }
 
-    /// Whether it is the C++ library, on which the clients of Python and Node are built.
+    /// Returns whether the client is the C++ library, on which the Python and Node clients are
+    /// built.
     pub(super) fn is_cpp(&self) -> bool {
         self.client_version.starts_with("Pulsar-CPP")
     }
@@ -63,7 +65,7 @@ impl Peer {
             .any(|it| self.client_version.starts_with(it))
     }
 
-    /// Whether it is one of Apache Pulsar's libraries for Java, C++ and Go.
+    /// Returns whether the client is one of Apache Pulsar's libraries for Java, C++ and Go.
     pub(super) fn is_official(&self) -> bool {
         self.client_version.starts_with("Pulsar-Java") || self.is_cpp() || self.is_go()
     }
@@ -109,11 +111,12 @@ impl Peer {
     }
 }
 
-/// Whether a client closes its connection, with all producers and consumers on it, over an event of one topic.
+/// Returns whether a client closes its whole connection, with all producers and consumers, over an
+/// event of one topic.
 ///
-/// The C++ client, and the Python and Node clients built on it, do so on REACHED_END_OF_TOPIC and SEND_ERROR (except
-/// `ChecksumError`). The Go client does so on the former and most of the latter, and there a producer whose message is
-/// refused receives no further response.
+/// The C++ client, and the Python and Node clients built on it, do so on REACHED_END_OF_TOPIC and
+/// SEND_ERROR (except `ChecksumError`). The Go client does so on REACHED_END_OF_TOPIC and most
+/// SEND_ERRORs, and a Go producer whose message is rejected receives no further response.
 fn is_brittle(connect: &CommandConnect) -> bool {
     let version = connect.client_version.as_str();
     let named = ["Pulsar-CPP", "Pulsar-Go", "Pulsar Go"];

@@ -1,8 +1,10 @@
-//! Confirms refusals in a cluster, where this broker's copy of the metadata may lag behind the store.
+//! Rechecks rejected requests in a cluster, where this broker's copy of the metadata may lag behind
+//! the store.
 //!
-//! The connection keeps each request that depends on metadata until it is answered. If the response is a refusal that clients do
-//! not retry, the connection withholds it. When the copy has caught up, the request is handled a second time, and the client gets
-//! that response. Other commands of the connection continue meanwhile.
+//! The connection keeps each request that depends on metadata until it is answered. If the response
+//! is an error that clients do not retry, the connection withholds it. Once the metadata copy has
+//! caught up, the request is handled a second time, and the client gets that second response. The
+//! connection's other commands continue meanwhile.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,12 +20,14 @@ use crate::context::Context;
 use crate::reply;
 use crate::time::Now;
 
-/// Withheld refusals of one connection. Further ones are sent unconfirmed, so that its other commands never wait.
+/// Maximum number of error responses that one connection withholds for a recheck. Further errors
+/// are sent without a recheck, so that other commands never wait.
 const MAX_WITHHELD: usize = 4096;
-/// The memory of a kept request without its frame, including the text of a usual refusal, in bytes.
+/// Estimated memory of a request kept for a recheck, in bytes: without its frame, but with a
+/// typical error message.
 const REQUEST_BYTES: u64 = 512;
 
-/// An id that the client has chosen. Each variant has its own range of numbers.
+/// A client-chosen id. Each variant is a separate id space.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd)]
 pub(super) enum Id {
     Request(u64),
@@ -37,33 +41,34 @@ pub(super) enum Id {
 
 struct Request {
     kind: Type,
-    /// The id that its response carries.
+    /// The id that the request's response carries.
     number: u64,
-    /// What the request opens.
+    /// The producer, consumer, layout or watcher that the request opens.
     subject: Option<Id>,
-    /// The transaction that its response must name.
+    /// The transaction id that the request's response must include.
     transaction: Option<(u64, u64)>,
     /// The request asks whether something exists, so clients treat `TopicNotFound` as a normal answer.
     is_probe: bool,
-    /// `None` if there was no memory to keep it.
+    /// A copy of the request's frame, for handling it again; `None` if there was no memory for the
+    /// copy.
     frame: Option<(Frame, Charge)>,
 }
 
 struct Withheld {
     request: Request,
     refusal: Failure,
-    /// The synchronization that it waits for.
+    /// The number of the metadata synchronization that must finish before the recheck.
     round: u64,
 }
 
 /// The requests of one connection that may have to be handled again.
 #[derive(Default)]
 pub(super) struct Rechecks {
-    /// By the id of the response.
+    /// The pending requests, keyed by the id of their response.
     unanswered: BTreeMap<Id, Request>,
-    /// The keys of `unanswered`, by subject.
+    /// Maps each producer, consumer or watcher being opened to its request's key in `unanswered`.
     by_subject: BTreeMap<Id, Id>,
-    /// Oldest first.
+    /// The rejected requests that wait for a metadata synchronization, oldest first.
     withheld: VecDeque<Withheld>,
 }
 
@@ -94,7 +99,7 @@ impl Rechecks {
     }
 }
 
-/// What a command opens or closes.
+/// Returns the id of the producer, consumer, layout or watcher that a command opens or closes.
 fn subject_of(kind: Type, command: &BaseCommand) -> Option<Id> {
     Some(match kind {
         Type::Producer => Id::Producer(command.producer.as_ref()?.producer_id),
@@ -144,7 +149,8 @@ fn request_of(kind: Type, command: &BaseCommand) -> Option<(u64, Option<(u64, u6
     })
 }
 
-/// The id, the error code and the error text of a response to such a request.
+/// Extracts the id, the error code and the error message from a response to a metadata-dependent
+/// request.
 fn response_of(command: &BaseCommand) -> Option<(Id, Option<i32>, &str)> {
     macro_rules! fields {
         ($body:ident) => {
@@ -232,7 +238,7 @@ pub(super) fn keep(
     (kind, command): (Type, &BaseCommand),
     frame: &Frame,
 ) -> Option<Id> {
-    // The pump retries every refusal.
+    // The replication sender (pump) retries after every error, so it needs no recheck.
     if cx.cluster.is_none() || session.conn.is_pump() {
         return None;
     }
@@ -281,8 +287,9 @@ pub(super) fn forget(conn: &mut Connection, id: Id) {
     }
 }
 
-/// The client closes, reopens or uses something without waiting for the response to its opening. That opening must not be
-/// repeated, because it would then take effect after the later command.
+/// Cancels the recheck of an open request, because the client has closed, reopened or used
+/// `subject` without waiting for the response. Repeating the request would make it take effect
+/// after the later command.
 #[inline(never)]
 pub(super) fn cancel(session: &mut Session, cx: &mut Context, subject: Id) {
     let withheld = session.conn.rechecks.change(|it| {
@@ -297,7 +304,8 @@ pub(super) fn cancel(session: &mut Session, cx: &mut Context, subject: Id) {
     }
 }
 
-/// Examines a command that is about to be sent. True if it is a refusal that is withheld or replaced.
+/// Intercepts an outgoing response. Returns `true` if it is an error that was withheld for a
+/// recheck, or replaced by another error.
 #[inline(never)]
 pub(super) fn withholds(conn: &mut Connection, cx: &mut Context, response: &BaseCommand) -> bool {
     if let Some((id, error, text)) = response_of(response)
@@ -312,7 +320,7 @@ pub(super) fn withholds(conn: &mut Connection, cx: &mut Context, response: &Base
         }
         let withheld = Withheld {
             request,
-            // A text can quote a name of any length.
+            // Truncate the error message, which can quote a name of any length.
             refusal: (error, text.chars().take(400).collect()),
             round: cx.metadata_sync.join(conn.me),
         };
@@ -322,7 +330,8 @@ pub(super) fn withholds(conn: &mut Connection, cx: &mut Context, response: &Base
     false
 }
 
-/// Lets the sessions continue whose synchronization has ended, and starts the next synchronization.
+/// Resumes the sessions whose metadata synchronization has finished, and starts the next
+/// synchronization.
 pub(super) fn advance(sessions: &mut Sessions, cx: &mut Context, now: Now) {
     while cx.turn_units > 0
         && let Some(target) = cx.metadata_sync.next_ready()
@@ -335,7 +344,8 @@ pub(super) fn advance(sessions: &mut Sessions, cx: &mut Context, now: Now) {
     cx.effects.metadata_sync |= cx.metadata_sync.start();
 }
 
-/// Answers the withheld requests whose synchronization has ended. A session that cannot take a request now settles again later.
+/// Rechecks the rejected requests whose metadata synchronization has finished. A session that
+/// cannot handle a request now is retried later.
 #[inline(never)]
 pub(super) fn answer_due(session: &mut Session, cx: &mut Context, now: Now) {
     while session.conn.stage == Stage::Connected
@@ -368,7 +378,9 @@ fn answer(session: &mut Session, cx: &mut Context, withheld: Withheld, now: Now)
     }
 }
 
-/// Sends a retriable error in place of a refusal, unless applications need the refusal to keep working without the store.
+/// Answers a rejected request that could not be rechecked. Sends a retriable error instead of the
+/// original, unless applications need the original error to keep working while the metadata store
+/// is unavailable.
 fn refuse_unconfirmed(
     conn: &mut Connection,
     cx: &mut Context,
@@ -415,7 +427,8 @@ fn refuse(conn: &mut Connection, cx: &mut Context, request: &Request, (error, te
         ),
         None => authorization::refuse_command(conn, cx, kind, number, error, text),
     }
-    // See `Session::refuse_consumer`.
+    // After this error, the C++ client resubscribes only if it gets CLOSE_CONSUMER. See
+    // `Session::refuse_consumer`.
     if let Some(Id::Consumer(id)) = request.subject
         && error == ServerError::ServiceNotReady
         && conn.peer.is_cpp()

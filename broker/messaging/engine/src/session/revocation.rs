@@ -12,16 +12,18 @@ use crate::message::{ClientRef, Route, ToTopic};
 use crate::name::TopicName;
 use crate::time::Now;
 
-/// Checks per turn. The session that reaches the number is completed; the others follow in the next turns.
+/// Maximum number of permission checks per event loop iteration. The session that reaches the limit
+/// is finished, and the others follow in later iterations.
 const CHECKS_PER_TURN: usize = 1024;
 
-/// What a producer or consumer was authorized for.
+/// The operation and resource that a producer or consumer was authorized for, kept so they can be
+/// checked again.
 #[derive(Debug)]
 pub(super) struct Authorized {
     operation: Operation,
     topic: TopicName,
     subscription: Option<Box<str>>,
-    /// The request that opens it.
+    /// The id of the PRODUCER or SUBSCRIBE request that opened the client.
     request_id: u64,
 }
 
@@ -31,7 +33,8 @@ impl Authorized {
         matches!(self.operation, Operation::Replicate)
     }
 
-    /// `None` if authorization is off, which cannot change while the broker runs.
+    /// Records a client's authorization. Returns `None` if authorization is disabled, which cannot
+    /// change while the broker runs.
     pub(super) fn keep(
         cx: &Context,
         operation: Operation,
@@ -49,18 +52,19 @@ impl Authorized {
     }
 }
 
-/// A scan of the session table. It wraps around and never restarts, so frequent changes starve no session.
+/// An incremental scan that re-authorizes all sessions. It wraps around instead of restarting, so
+/// frequent permission changes starve no session.
 #[derive(Debug, Default)]
 pub(super) struct Recheck {
     slot: usize,
     /// The size of the table at the last change. Sessions in later slots never had the earlier permissions.
     span: usize,
-    /// The slots that were not visited since the last change.
+    /// Number of session slots not yet visited since the last permission change.
     left: usize,
 }
 
 impl Recheck {
-    /// Schedules a check of each slot of a table that has `slots`.
+    /// Schedules a permission check of every session in a table with `slots` slots.
     pub(super) fn schedule(&mut self, slots: usize) {
         (self.span, self.left) = (slots, slots);
     }
@@ -69,7 +73,7 @@ impl Recheck {
         self.left > 0
     }
 
-    /// Does this turn's part of the pass.
+    /// Re-authorizes the next batch of sessions, up to `CHECKS_PER_TURN` checks.
     pub(super) fn advance(
         &mut self,
         sessions: &mut Table<SessionKey, Box<Session>>,
@@ -90,7 +94,7 @@ impl Recheck {
 struct Revoked {
     client: ClientRef,
     route: Route,
-    /// The client's PRODUCER or SUBSCRIBE, if that has no answer yet.
+    /// The request id of the client's PRODUCER or SUBSCRIBE, if that is still unanswered.
     unanswered: Option<u64>,
     reason: String,
 }
@@ -154,7 +158,8 @@ fn revoked(session: &Session, cx: &mut Context, clients: &Clients, now: Now) -> 
     revoked.collect()
 }
 
-/// A topic does not answer a waiting producer or consumer that is closed, so the session does.
+/// Logs a revocation, and answers the client's pending open request, because a topic does not
+/// answer a waiting client that gets closed.
 fn report_revoked(session: &mut Session, cx: &mut Context, revoked: Revoked) {
     tracing::info!(peer = %session.conn.peer.address, reason = ?revoked.reason, "permission revoked: a producer or consumer is closed");
     cx.counters.unauthorized += 1;

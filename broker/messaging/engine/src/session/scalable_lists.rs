@@ -13,11 +13,11 @@ use crate::layout::scalable::ScalableTopic;
 use crate::name::TopicName;
 use crate::{cost, reply};
 
-/// Changes that may wait for a watcher whose peer does not read. With one more the connection is closed, and its client
-/// gets the whole list when it comes again.
+/// Maximum number of unsent changes for a watcher whose client does not read. Beyond this the
+/// connection is closed, and the client gets the full list when it reconnects.
 const MAX_UNSENT: usize = 1024;
 
-/// One watcher of a connection.
+/// A connection's watch on the scalable topics of a namespace.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) namespace: String,
@@ -56,7 +56,8 @@ fn update(watch_id: u64, event: Event) -> BaseCommand {
     }
 }
 
-/// Begins to watch, and sends the list. It is sent even if the client has it already.
+/// Handles WATCH_SCALABLE_TOPICS: starts the watch and sends the full topic list, even if the
+/// client already has it.
 pub(super) fn watch(
     session: &mut Session,
     cx: &mut Context,
@@ -126,7 +127,7 @@ fn begin(
     Ok((watch, topics))
 }
 
-/// WATCH_SCALABLE_TOPICS_CLOSE, which has no answer.
+/// Handles WATCH_SCALABLE_TOPICS_CLOSE, which has no response.
 pub(super) fn close(session: &mut Session, cx: &mut Context, id: u64) {
     let watch = session.layouts.change(|layouts| {
         layouts.changed_lists.remove(&id);
@@ -157,7 +158,7 @@ pub(super) fn send_next(session: &mut Session, cx: &mut Context) -> Option<usize
     Some(unsent.len())
 }
 
-/// A scalable topic was created, or deleted.
+/// Notifies the watchers of a namespace that a scalable topic was created or deleted.
 pub(crate) fn topic_changed(
     sessions: &mut Sessions,
     cx: &mut Context,

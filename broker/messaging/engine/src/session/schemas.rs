@@ -12,7 +12,7 @@ use crate::schema::registry::{asked_version, got, got_or_created, post_request};
 use crate::schema::request::{Requester, SchemaQuery, SchemaRequest};
 use crate::schema::{Schema, SchemaId, SchemaType};
 
-/// A request to the registry. The session's frames wait for its response.
+/// Builds a schema registry request, and pauses the session's frames until its response arrives.
 fn begin(
     session: &mut Session,
     topic: &TopicName,

@@ -22,7 +22,7 @@ use crate::output::OutBuf;
 use crate::time::Now;
 use vela_base::invariant::broken;
 
-/// Slots of the table that are scanned for one page of held connections.
+/// Number of session slots scanned for one page of throttled connections.
 const SLOTS_PER_PAGE: usize = 1000;
 
 /// The sessions of one core.
@@ -31,7 +31,8 @@ pub(crate) struct Sessions {
     pub(super) sessions: Table<SessionKey, Box<Session>>,
     /// The generation of the newest session.
     generation: u32,
-    /// Keep-alive, probes, pauses, watchers and authentication. A timer that is obsolete fires without effect.
+    /// The sessions' timers for keep-alive, probes, pauses, watchers and authentication. An
+    /// obsolete timer fires without effect.
     pub(super) timers: Timers,
     pub(super) turns: Turns,
     pub(super) moves: Moves,
@@ -42,7 +43,7 @@ impl Sessions {
         self.sessions.len()
     }
 
-    /// Checks what this keeps for its sessions.
+    /// Checks that every timer belongs to a live session.
     pub(crate) fn audit(&self) -> Result<(), String> {
         self.timers.audit(|conn_id| {
             self.sessions
@@ -51,13 +52,13 @@ impl Sessions {
         })
     }
 
-    /// `None` if the connection has ended.
+    /// Returns the session of a connection, or `None` if the connection has ended.
     pub(super) fn get(&mut self, conn_id: ConnId) -> Option<&mut Session> {
         let session = self.sessions.find_mut(conn_id.key())?;
         (session.conn.id.generation == conn_id.generation).then_some(session)
     }
 
-    /// `None` if the session has ended, or is not on this core.
+    /// Returns a session by reference, or `None` if it has ended or is not on this core.
     #[inline]
     pub(super) fn find(&mut self, session: SessionRef) -> Option<&mut Session> {
         let conn_id = self.moves.conn_of(session).unwrap_or(session.into());
@@ -65,7 +66,8 @@ impl Sessions {
         (found.conn.me == session).then_some(found)
     }
 
-    /// Also finds a session that has ended and still has clients.
+    /// Like `find`, but also returns an ended session whose producers and consumers are still being
+    /// closed.
     pub(super) fn find_or_ending(&mut self, session: SessionRef) -> Option<&mut Session> {
         match self.find(session).is_some() {
             true => self.find(session),
@@ -85,7 +87,7 @@ impl Sessions {
         self.sessions[key].conn.id
     }
 
-    /// Gives a producer or consumer that has waited for its shard the route there.
+    /// Updates the route of a producer or consumer whose shard has now arrived.
     pub(crate) fn reroute(&mut self, client: ClientRef, route: Route) {
         let Some(session) = self.find_or_ending(client.session) else {
             return;
@@ -134,7 +136,8 @@ impl Sessions {
         self.get(conn_id).map(|session| &mut session.conn.out)
     }
 
-    /// Handles one frame of a connection, or holds it for the next turn.
+    /// Handles one frame of a connection, or defers it to the next event loop iteration if the work
+    /// budget is used up.
     pub(crate) fn frame(&mut self, cx: &mut Context, conn_id: ConnId, frame: Frame, now: Now) {
         let Some(session) = self.get(conn_id) else {
             return;
@@ -167,14 +170,14 @@ impl Sessions {
         self.reconsider_bytes(cx, now);
     }
 
-    /// The socket took output.
+    /// Handles output having been written to a connection's socket.
     pub(crate) fn sent(&mut self, cx: &mut Context, conn_id: ConnId, now: Now) {
         if let Some(due) = self.get(conn_id).and_then(|session| session.sent(cx, now)) {
             self.timers.set(due, conn_id);
         }
     }
 
-    /// The socket takes no more output for now.
+    /// Handles a connection's socket becoming unwritable.
     pub(crate) fn blocked(&mut self, cx: &mut Context, conn_id: ConnId, now: Now) {
         if let Some(Session { conn, holds, .. }) = self.get(conn_id) {
             holds.outbound.block(now);
@@ -183,7 +186,8 @@ impl Sessions {
         }
     }
 
-    /// The socket is closed. The runtime may report that more than once.
+    /// Handles a closed socket by ending its session. The runtime may report the same close more
+    /// than once.
     pub(crate) fn closed(&mut self, cx: &mut Context, conn_id: ConnId) {
         let open = self.get(conn_id).map(|_| conn_id.key());
         if let Some(session) = open.and_then(|key| self.sessions.remove(key)) {
@@ -232,8 +236,9 @@ impl Sessions {
             .is_some_and(|session| session.holds.is_choked())
     }
 
-    /// The socket is not read, or not far enough to see a PONG. To be called every quarter of a second while that
-    /// lasts; [`liveness`] says for how long it excuses the peer's silence.
+    /// Records that the socket is not being read far enough to see a PONG. Must be called every
+    /// quarter of a second while that lasts. [`liveness`] defines how long this suspends the
+    /// keep-alive timeout.
     pub(crate) fn excused(&mut self, cx: &Context, conn_id: ConnId, now: Now) {
         if let Some(session) = self.get(conn_id)
             && !session.holds.is_choked()
@@ -250,7 +255,8 @@ impl Sessions {
         }
     }
 
-    /// See [`CoreEngine::await_window`](crate::CoreEngine::await_window).
+    /// Starts or ends a connection's wait for the publish window. See
+    /// [`CoreEngine::await_window`](crate::CoreEngine::await_window).
     pub(crate) fn await_window(&mut self, conn_id: ConnId, waits: bool, now: Now) -> bool {
         self.get(conn_id).is_some_and(|session| {
             let waits = waits && !session.producers.is_empty();
@@ -261,7 +267,7 @@ impl Sessions {
         })
     }
 
-    /// One page of the held connections, from slot `from` on.
+    /// Returns one page of throttled connections, starting at session slot `from`.
     pub(crate) fn held(&mut self, cx: &Context, from: usize, now: Now) -> HeldPage {
         let next = Some(from + SLOTS_PER_PAGE).filter(|next| *next < self.sessions.slots());
         let held = (from..from + SLOTS_PER_PAGE).filter_map(|slot| {
@@ -279,7 +285,8 @@ impl Sessions {
         HeldPage { held, next }
     }
 
-    /// The peers of sessions that this core has accepted; `None` for a session that has ended.
+    /// Returns the client address and version of sessions that this core has accepted; `None` for a
+    /// session that has ended.
     pub(crate) fn describe(&mut self, sessions: &[SessionRef]) -> Vec<Option<SessionInfo>> {
         let describe = |session: &SessionRef| match self.find(*session) {
             Some(found) => Some(found.conn.peer.describe()),

@@ -1,8 +1,8 @@
-//! Holds: the reasons for which a session's frames wait, and their release.
+//! Connection throttling: the reasons (holds) for which a session's frames wait, and their release.
 //!
-//! Each reason is counted ([`Throttle`]), so a late release of an old hold never clears a newer one. Memory is not
-//! among them: the runtime, which owns sockets and receive buffers, stops *reading* for it, and frames that were read
-//! are still handled.
+//! Each reason is a counter ([`Throttle`]), so a late release of an old hold never clears a newer
+//! hold. Memory pressure is handled elsewhere: the runtime, which owns the sockets and receive
+//! buffers, stops *reading*, and frames that were already read are still handled.
 
 use std::collections::VecDeque;
 
@@ -21,14 +21,14 @@ use crate::settings::PublishPacing;
 use crate::time::Now;
 use vela_base::invariant::subtract;
 
-/// The holds of one session, and the counts that they depend on.
+/// The throttling state of one session, and the counters that drive it.
 #[derive(Default, Debug)]
 pub(super) struct Holds {
     pub(super) throttle: Throttle,
     pending_requests: Latch,
     pub(super) pending_bytes: Latch,
     pub(super) over_share: Latch,
-    /// SENDs that are not answered.
+    /// Number of unanswered SENDs.
     pub(super) pending_sends: u32,
     /// Unanswered SENDs to non-persistent topics.
     pending_non_persistent: u32,
@@ -39,15 +39,16 @@ pub(super) struct Holds {
     pub(super) outbound: Outbound,
     /// The runtime does not read the socket for lack of memory.
     pub(super) memory: bool,
-    /// Nor while the window of the core is full.
+    /// Whether the runtime has paused reading because the core's publish window is full.
     pub(super) window: bool,
-    /// `None` if the session was never held.
+    /// The throttling history for diagnosis; `None` if the session was never throttled.
     pub(super) history: Option<Box<History>>,
-    /// The held frame waits for the next turn.
+    /// Whether the deferred frame is waiting for the next event loop iteration.
     pub(super) turn: bool,
-    /// Counts the frames of a turn.
+    /// Number of frames counted since the session was last checked for yielding to other sessions.
     pub(super) frames: u8,
-    /// The runtime is reading the socket. If not, it must be notified when the last hold is released.
+    /// Whether the runtime is reading the socket. If not, the runtime must be notified when
+    /// throttling ends.
     pub(super) reading: bool,
 }
 
@@ -59,7 +60,7 @@ impl Holds {
         }
     }
 
-    /// Counts a SEND as unanswered, and holds the session if that reaches a limit.
+    /// Counts a SEND as unanswered, and throttles the session if that reaches a limit.
     #[inline]
     pub(super) fn send_begun(&mut self, cx: &mut Context, bytes: u32, now: Now) {
         self.pending_sends += 1;
@@ -79,7 +80,8 @@ impl Holds {
         }
     }
 
-    /// Counts a SEND to a non-persistent topic. False if too many are unanswered, so that this one is dropped.
+    /// Counts a SEND to a non-persistent topic. Returns `false` if too many are unanswered, in
+    /// which case the SEND is dropped.
     pub(super) fn admit_non_persistent(&mut self, cx: &Context) -> bool {
         let limit = cx
             .settings
@@ -89,13 +91,14 @@ impl Holds {
         admitted
     }
 
-    /// Holds the session until the topic's core has charged the publish to its rate limiters, or has taken a part of an ACK.
+    /// Pauses the session until the topic's core has charged the publish to its rate limiters, or
+    /// has processed a part of a large ACK.
     pub(super) fn await_charge(&mut self, cx: &mut Context) {
         self.throttle
             .hold(Reason::PublishCharge, &mut cx.counters.holds);
     }
 
-    /// Counts SENDs as answered. True if that released a hold.
+    /// Counts SENDs as answered. Returns `true` if that ended a reason for throttling.
     pub(super) fn sends_answered(&mut self, cx: &mut Context, answered: Answered) -> bool {
         let Answered {
             sends,
@@ -113,7 +116,8 @@ impl Holds {
         self.release_requests(cx) || share
     }
 
-    /// Releases the hold for the connection's fair share at three quarters of it. True if that frees the reason.
+    /// Ends fair-share throttling once the unanswered bytes drop to three quarters of the
+    /// connection's share. Returns `true` if nothing else throttles for pending bytes.
     fn release_share(&mut self, cx: &mut Context) -> bool {
         if !self.over_share.is_on() || self.unanswered > cx.publish_share() / 4 * 3 {
             return false;
@@ -123,7 +127,8 @@ impl Holds {
         released.reason_free
     }
 
-    /// Releases the hold for unanswered SENDs at half of the limit, or if there is none. True if that frees the reason.
+    /// Ends throttling for too many unanswered SENDs once they drop to half of the limit, or the
+    /// limit is removed. Returns `true` if that cleared the reason.
     fn release_requests(&mut self, cx: &mut Context) -> bool {
         let limit = cx.settings.max_pending_publish_requests_per_connection;
         if !self.pending_requests.is_on() || (limit > 0 && self.pending_sends > limit / 2) {
@@ -134,7 +139,8 @@ impl Holds {
         released.reason_free
     }
 
-    /// The session has moved here: counts it on this core, and applies the limits as they are now.
+    /// Registers a session that has moved to this core with the core's counters, and applies the
+    /// current limits.
     pub(super) fn enter_core(&mut self, cx: &mut Context, now: Now) {
         self.throttle.count_in(&mut cx.counters.holds);
         cx.pending_bytes += self.unanswered;
@@ -145,7 +151,7 @@ impl Holds {
         self.reading = false;
     }
 
-    /// Applies the core's hold for pending publish bytes to this session.
+    /// Throttles or resumes this session according to the core-wide limit on pending publish bytes.
     pub(super) fn follow_pending_bytes(&mut self, cx: &mut Context, held: bool) {
         let (latch, counts) = (&mut self.pending_bytes, &mut cx.counters.holds);
         let _ = latch.set(&mut self.throttle, Reason::PendingBytes, held, counts);
@@ -153,7 +159,7 @@ impl Holds {
     }
 }
 
-/// SENDs that were answered.
+/// The totals of a batch of answered SENDs.
 #[derive(Copy, Clone, Default, Debug)]
 pub(super) struct Answered {
     sends: u32,
@@ -199,9 +205,9 @@ impl Session {
             && (pacing == PublishPacing::Read || self.holds.throttle.may_deliver())
     }
 
-    /// The index of a waiting frame that may be handled although the session is held. While only a rate limit holds it,
-    /// PING, PONG, FLOW, ACK and CLOSE_CONSUMER overtake earlier SENDs. They overtake nothing else, so that dependent
-    /// commands keep their order.
+    /// Returns the index of a queued frame that may be handled although the session is throttled.
+    /// While only a rate limit throttles it, PING, PONG, FLOW, ACK and CLOSE_CONSUMER overtake
+    /// earlier SENDs. They overtake nothing else, so that dependent commands keep their order.
     fn passing(&self, frames: &VecDeque<Frame>) -> Option<usize> {
         if self.conn.stage != Stage::Connected
             || self.conn.held_frame.is_some()
@@ -236,17 +242,20 @@ impl Session {
         }
     }
 
-    /// Whether the socket is not read for a reason that is the broker's and not the peer's.
+    /// Returns whether the broker has stopped reading the socket for its own reasons, rather than
+    /// because the client does not read.
     pub(super) fn is_unread(&self) -> bool {
         self.read_rule() == ReadRule::Stop && !self.holds.is_choked()
     }
 
-    /// Handles the held frame if it may proceed, and notifies the runtime when frames or bytes are wanted again.
+    /// Resumes the session if possible: handles its deferred frame, and notifies the runtime when
+    /// the session accepts input again.
     pub(super) fn settle(&mut self, cx: &mut Context, now: Now) {
         self.holds.record_releases(now);
         if self.conn.stage != Stage::Closing
             && !self.holds.turn
-            // Not for a rate: all later frames would wait in memory behind this one.
+            // A rate limit does not delay the deferred frame, or all later frames would wait in
+            // memory behind it.
             && self.holds.throttle.may_serve_control()
             && !self.awaits_answer()
             && let Some(frame) = self.conn.held_frame.take()
@@ -260,7 +269,8 @@ impl Session {
         self.holds.check_answers(cx, self.conn.out.len(), now);
         let rule = self.read_rule();
         let wants = self.wants_frames(cx.settings.publish_pacing) && rule == ReadRule::Read;
-        // If only a rate limit is left of several holds, the socket is read ahead from now on.
+        // If a rate limit is the only remaining reason for throttling, the runtime must start
+        // reading ahead.
         if wants && !self.holds.reading || rule == ReadRule::Ahead {
             cx.effects.resumed.push(self.conn.id);
         }
@@ -295,7 +305,8 @@ impl Sessions {
             .map_or(ReadRule::Stop, |session| session.read_rule())
     }
 
-    /// A topic or a shard holds a session, or releases one hold.
+    /// Applies a request from a topic or shard to throttle a session (`hold`), or to undo one such
+    /// request.
     pub(super) fn throttle(
         &mut self,
         cx: &mut Context,
@@ -324,8 +335,8 @@ impl Sessions {
         }
     }
 
-    /// Checks the bytes of unanswered SENDs. Above the core's share all connections of the core are held. They resume
-    /// at half of it, or when the limit is raised or removed.
+    /// Checks the core's bytes of unanswered SENDs. Above the core's limit, all its connections are
+    /// throttled. They resume at half of the limit, or when the limit is raised or removed.
     #[inline]
     pub(crate) fn reconsider_bytes(&mut self, cx: &mut Context, now: Now) {
         let limit = cx.pending_bytes_limit;
@@ -351,7 +362,8 @@ impl Sessions {
     fn hold_bytes(&mut self, cx: &mut Context, held: bool, now: Now) {
         cx.bytes_held = held;
         for session in self.sessions.values_mut() {
-            // A handshake is never held. The session inherits the hold when it is connected.
+            // A handshake is never throttled. The session inherits the core's throttling once it is
+            // connected.
             if !matches!(session.conn.stage, Stage::Start | Stage::Authenticating) {
                 session.holds.follow_pending_bytes(cx, held);
                 session.holds.record(now);

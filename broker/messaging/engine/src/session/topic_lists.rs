@@ -35,7 +35,8 @@ fn is_namespace(text: &str) -> bool {
 /// The list requests and watchers of one session.
 #[derive(Default)]
 pub(super) struct TopicLists {
-    /// One list at a time, because a short request may have a long response. Frames wait for it.
+    /// The topic listing in progress. Only one runs at a time, because a short request may have a
+    /// large response. Further frames wait for it.
     listing: Option<Box<Listing>>,
     watchers: Sparse<Watchers>,
     /// A watcher has changes to send, and the session is in the core's list of such sessions.
@@ -52,7 +53,7 @@ impl TopicLists {
         !self.is_listing() && self.watchers.is_empty() && !self.dirty
     }
 
-    /// Whether all frames wait for the list.
+    /// Returns whether all of the session's frames must wait for the running topic listing.
     #[inline]
     pub(super) fn holds_frames(&self) -> bool {
         self.listing.as_ref().is_some_and(|it| !it.of_cluster)
@@ -86,7 +87,8 @@ impl TopicLists {
             // The response says that nothing was filtered, so the client filters.
             Some(Err(PatternError::Unsupported(_))) => None,
             Some(Err(error)) => {
-                // Clients would try again after any code that fits better.
+                // Use `NotAllowedError`, because clients would retry after any more specific error
+                // code.
                 let text = error.to_string();
                 return conn.send_error(cx, request_id, ServerError::NotAllowedError, text);
             }
@@ -166,7 +168,8 @@ impl TopicLists {
         }
     }
 
-    /// Answers with an error, because there is no whole list, or no memory for it. A shorter one would make the client drop topics.
+    /// Fails a topic listing that is incomplete or does not fit in memory. A partial list would
+    /// make the client drop topics.
     pub(super) fn fail(&mut self, conn: &mut Connection, cx: &mut Context, text: String) {
         let Some(listing) = self.listing.take() else {
             return broken!("{:?} is refused a list that it has not asked for", conn.me);
@@ -190,7 +193,8 @@ impl TopicLists {
         conn.send_error(cx, listing.request_id, error, text);
     }
 
-    /// Leaves a pattern to the client: a list begins again without it, and a watcher is refused.
+    /// Handles a pattern that the broker cannot apply: a listing restarts unfiltered so that the
+    /// client can filter, and a watcher is rejected.
     fn give_up_pattern(
         &mut self,
         conn: &mut Connection,
@@ -205,7 +209,8 @@ impl TopicLists {
         self.collect(conn, cx, listing);
     }
 
-    /// Filters names while the budget `left` lasts. True if the response was sent, or further pages were asked for.
+    /// Filters topic names while the budget `left` lasts. Returns `true` if the response was sent,
+    /// or further pages were requested.
     pub(super) fn filter(
         &mut self,
         conn: &mut Connection,
@@ -251,7 +256,8 @@ impl TopicLists {
         match answer {
             ListingFor::List(pattern) => {
                 let filtered = pattern.is_some();
-                // This sort merges the runs that the shards have sorted.
+                // The names consist of runs that each shard has already sorted, which this stable
+                // sort merges cheaply.
                 names.sort();
                 let new_hash = topics_hash(names.iter());
                 let changed = hash.as_deref() != Some(new_hash.as_str());
@@ -318,7 +324,7 @@ impl TopicLists {
             Ok(watcher) => self.watchers.insert(id, watcher),
             Err((error, text)) => return conn.send_error(cx, request_id, error, text),
         };
-        // Before the list, so that no change falls between the two.
+        // Register for changes before listing the topics, so that no change is missed in between.
         notify_cores(cx, &watch.namespace, true);
         let scope = ListScope {
             namespace: watch.namespace,
@@ -415,7 +421,8 @@ impl TopicLists {
 }
 
 fn notify_cores(cx: &mut Context, namespace: &str, on: bool) {
-    // In a cluster all changes come from the census, also those of this broker.
+    // In a cluster, all topic changes are detected by the periodic poll (census), including the
+    // changes on this broker.
     if cx.cluster.is_some() {
         return;
     }
@@ -449,7 +456,7 @@ fn forget_watcher(conn: &Connection, cx: &mut Context, id: u64, watcher: &Watche
 }
 
 impl Sessions {
-    /// A topic of a watched namespace was created or deleted.
+    /// Notifies the watchers of a namespace that a topic was created or deleted.
     pub(crate) fn topic_changed(
         &mut self,
         cx: &mut Context,
@@ -473,7 +480,8 @@ impl Sessions {
                 tracing::warn!(peer = %session.conn.peer.address, "too many topics are watched: the connection is closed");
                 session.conn.close(cx);
             } else if let Err(error) = news {
-                // No command ends a watcher. The client comes again, is refused, and polls.
+                // The protocol has no command to end a watcher, so close the connection. The client
+                // reconnects, has its watcher rejected, and falls back to polling.
                 tracing::warn!(peer = %session.conn.peer.address, topic = %name, "the connection of a watcher is closed: {error}");
                 session.conn.close(cx);
             } else if news == Ok(true) && !session.topic_lists.dirty {
@@ -483,7 +491,7 @@ impl Sessions {
         }
     }
 
-    /// Sends the changes of a turn to their watchers.
+    /// Sends the topic changes of this event loop iteration to their watchers.
     pub(crate) fn send_watcher_updates(&mut self, cx: &mut Context, now: Now) {
         for target in std::mem::take(&mut cx.watch.dirty) {
             let Some(session) = self.find(target) else {

@@ -1,4 +1,5 @@
-//! Which core most of a session's receipts and deliveries come from.
+//! Detects the core that most of a session's receipts and deliveries come from, so that the
+//! connection can move there.
 
 use crate::message::CoreId;
 use crate::time::Now;
@@ -7,20 +8,23 @@ use crate::time::Now;
 const PERIOD_MS: u64 = 250;
 const PERIOD_ENTRIES: u32 = 64;
 
-/// The majority vote of Boyer and Moore, which needs no counter for each core.
+/// Finds the core that most of a session's traffic comes from, using the Boyer-Moore majority vote,
+/// which needs no counter per core.
 #[derive(Debug, Default)]
 pub(super) struct Traffic {
     /// When the period began, monotonic milliseconds.
     since: u64,
     entries: u32,
     candidate: CoreId,
-    /// Entries of the candidate that entries of other cores have not cancelled.
+    /// The candidate core's vote count: its entries minus the entries of other cores that cancelled
+    /// them.
     lead: u32,
 }
 
 impl Traffic {
-    /// Counts entries of a topic on `core`. At the end of a period, returns the core whose lead is half of all entries.
-    /// A core with three quarters always has that lead, and one with less than half never.
+    /// Counts `entries` of a topic on `core`. At the end of a period, returns the core whose lead
+    /// is at least half of all entries. A core with three quarters of the traffic always qualifies,
+    /// and a core with less than half never does.
     pub(super) fn count(&mut self, core: CoreId, entries: u32, now: Now) -> Option<CoreId> {
         if self.entries == 0 {
             self.since = now.ms;
@@ -46,7 +50,8 @@ impl Traffic {
 mod tests {
     use super::*;
 
-    /// What a second of traffic reports, with one run of the pattern each millisecond.
+    /// Simulates one second of traffic, taking one item of `pattern` per millisecond, and returns
+    /// the reported cores.
     fn reports(pattern: &[(CoreId, u32)]) -> Vec<CoreId> {
         let mut traffic = Traffic::default();
         let runs = (0..1010).zip(pattern.iter().cycle());

@@ -1,4 +1,4 @@
-//! The commands of transactions. Any broker takes them for any coordinator, and passes them on.
+//! Transaction commands. Any broker accepts them for any coordinator, and forwards them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,8 @@ use crate::name::TopicName;
 use crate::reply;
 use crate::time::Now;
 
-/// Requests to coordinators and topics that one connection may have under way. At the limit its next frames wait.
+/// Maximum number of transaction requests to coordinators and topics that one connection may have
+/// in flight. At the limit, further frames wait.
 const MAX_REQUESTS: usize = 1000;
 
 const OFF: Refusal = (
@@ -33,34 +34,35 @@ const NOT_PERSISTENT: Refusal = (
     "a non-persistent topic takes no part in transactions",
 );
 
-/// What the response to a command has to repeat.
+/// The fields of a transaction command that its response must echo.
 #[derive(Copy, Clone, Debug)]
 struct Asked {
     kind: Type,
     request_id: u64,
-    /// The most and the least significant bits.
+    /// The most and the least significant bits of the transaction id.
     bits: (u64, u64),
 }
 
-/// A command that is not answered yet.
+/// A transaction command that has not been answered yet.
 #[derive(Debug)]
 struct Pending {
     asked: Asked,
-    /// The topics that are to join when the coordinator has noted them.
+    /// The topics that must join the transaction once the coordinator has registered them.
     topics: Vec<TopicName>,
-    /// The coordinator has answered.
+    /// Whether the coordinator has answered, so that the command now waits for the topics to join.
     is_joining: bool,
-    /// Answers that are due.
+    /// Number of responses still outstanding.
     awaited: usize,
     failure: Option<Failure>,
     _charge: Charge,
 }
 
-/// A connection's commands that wait, by the number of their call.
+/// A connection's pending transaction commands, by call id.
 #[derive(Debug, Default)]
 pub(super) struct Requests {
     pending: BTreeMap<u64, Pending>,
-    /// One for each command, and one for each of its topics.
+    /// The load counted against `MAX_REQUESTS`: one for each command, and one for each of its
+    /// topics.
     weight: usize,
 }
 
@@ -79,7 +81,8 @@ fn named(cx: &Context, non_persistent: bool, (most, least): (u64, u64)) -> Resul
     }
 }
 
-/// The transaction of a SEND that has one. It is in the command: the Go client puts none into the metadata.
+/// Extracts the transaction of a transactional SEND. The id is read from the command, because the
+/// Go client does not put it into the message metadata.
 #[cold]
 pub(super) fn of_send(
     session: &Session,
@@ -96,7 +99,7 @@ pub(super) fn of_send(
     Ok(Box::new(NamedTransaction { txn, role }))
 }
 
-/// An ACK that has a transaction.
+/// Decodes an ACK that is part of a transaction.
 #[cold]
 pub(super) fn of_ack(
     session: &Session,
@@ -212,7 +215,8 @@ pub(super) fn command(
     Some(())
 }
 
-/// Charges the names of a command, here and in its request. END_TXN has none, and is never refused.
+/// Reserves memory for a command's topic names, which are stored here and in the forwarded request.
+/// END_TXN has no names, so it is never rejected.
 fn reserve(session: &Session, cx: &Context, topics: &[TopicName]) -> Result<Charge, Failure> {
     if topics.is_empty() {
         return Ok(Charge::default());
@@ -235,7 +239,8 @@ fn ask(
         Ok(charge) => charge,
         Err(failure) => return session.conn.send(cx, &response(asked, Err(failure))),
     };
-    // No other core uses this number, because the session may move before the answers come.
+    // Make the call id unique across cores, because the session may move to another core before the
+    // responses arrive.
     let call = cx.next_id() * u64::from(cx.cores) + u64::from(cx.core);
     let requests = session.transactions.get_or_insert_default();
     requests.weight += 1 + topics.len();
@@ -268,21 +273,24 @@ fn transaction(asked: Asked) -> Result<TxnId, Failure> {
     })
 }
 
-/// The role that owns what this connection opens. Behind a proxy it is the client's.
+/// Returns the role that owns the transactions this connection opens. Behind a proxy, that is the
+/// original client's role.
 fn role(session: &Session) -> &str {
     session
         .principal()
         .map_or("", |it| it.original.as_ref().unwrap_or(&it.role))
 }
 
-/// The role whose transactions this connection may use; `None`: those of all.
+/// Returns the role whose transactions this connection may use, or `None` for a super user, who may
+/// use all.
 fn owner(session: &Session, cx: &Context) -> Option<String> {
     let is_super_user =
         authorization::permits(session, cx, Operation::ManageBroker, Resource::default()).is_ok();
     (!is_super_user).then(|| role(session).to_owned())
 }
 
-/// Each topic comes with the subscription that is to be acknowledged, if any.
+/// Authorizes the topics to add to a transaction, and builds the coordinator request. Each topic is
+/// paired with the subscription to acknowledge on, if any.
 fn adding<'a>(
     session: &Session,
     cx: &mut Context,
@@ -348,7 +356,7 @@ fn ending(
     ))
 }
 
-/// The coordinator, or a topic that was to join, has answered.
+/// Handles a response from the coordinator, or from a topic that was asked to join the transaction.
 pub(super) fn answered(session: &mut Session, cx: &mut Context, call: u64, answer: Answer) {
     let Some(requests) = &mut session.transactions else {
         return;
@@ -360,7 +368,7 @@ pub(super) fn answered(session: &mut Session, cx: &mut Context, call: u64, answe
     let (most, least) = pending.asked.bits;
     match (answer, TxnId::new(most, least)) {
         (Answer::Done, _) => {}
-        // A topic that does not exist gets no part in the transaction.
+        // A topic that does not exist is simply left out of the transaction.
         (Answer::NoTopic, _) if pending.is_joining => {}
         (Answer::Transaction(TransactionAnswer::Opened(txn)), _) => {
             pending.asked.bits = (txn.coordinator(), txn.number())
@@ -423,7 +431,8 @@ fn failure(
             (ServerError::InvalidTxnStatus, text)
         }
         Answer::NotAllowed(text) => (ServerError::NotAllowedError, text),
-        // The only error after which the Java client sends the command again.
+        // `TransactionCoordinatorNotFound` is the only error after which the Java client retries
+        // the command.
         Answer::Crowded(text) | Answer::Conflict(text) => {
             (ServerError::TransactionCoordinatorNotFound, text)
         }
@@ -442,7 +451,8 @@ fn failure(
     }
 }
 
-/// Also an error has the id: the Java client finds the request by it.
+/// Builds the response to a transaction command. Errors also include the transaction id, because
+/// the Java client uses it to find the request.
 fn response(
     Asked {
         kind,
@@ -494,7 +504,7 @@ fn response(
     }
 }
 
-/// The refusal of a command of this type about the transaction with these bits.
+/// Builds the error response to a transaction command. `bits` is the transaction id.
 pub(super) fn refusal(
     kind: Type,
     request_id: u64,
@@ -509,7 +519,8 @@ pub(super) fn refusal(
     response(asked, Err(failure))
 }
 
-/// Tells a client of the V5 API that all coordinators are here. That stays true, so no update follows.
+/// Builds the response that assigns all transaction coordinators to this broker, for a V5 client.
+/// The assignment never changes, so no update follows.
 fn assignments(session: &Session, cx: &Context, watch_id: u64) -> BaseCommand {
     let listener =
         addresses::listener(&session.conn, cx, "").unwrap_or(&cx.service.listeners.internal);

@@ -1,9 +1,10 @@
-//! The budget of one turn for expensive commands.
+//! The budget for expensive commands in one event loop iteration (turn).
 //!
-//! Most commands cost next to nothing. Some cause much work, such as adding a consumer to a Key_Shared subscription or
-//! matching a pattern against all topics, and thousands of them fit into one read. So each turn has a number of units
-//! for such commands. When they are used up, the next such command waits, and its connection with it. Waiting
-//! connections are served in order in the next turns, and all others in between.
+//! Most commands are very cheap. Some cause much work, such as adding a consumer to a Key_Shared
+//! subscription or matching a pattern against all topics, and thousands of them fit into one read.
+//! So each iteration has a budget of units for such commands. When the budget is used up, the next
+//! expensive command waits, which blocks its connection. Waiting connections are served in order in
+//! later iterations, and other connections are served in between.
 
 use std::collections::VecDeque;
 
@@ -16,20 +17,26 @@ use crate::context::Context;
 use crate::message::SessionRef;
 use crate::time::Now;
 
-/// Units of one turn: sixteen SUBSCRIBEs.
+/// The budget for expensive commands per event loop iteration, in cost units. This allows sixteen
+/// SUBSCRIBEs.
 pub(crate) const UNITS: u32 = 64;
-/// Bytes of topic names that are matched against patterns in one turn. Large patterns count several times.
+/// Bytes of topic names matched against patterns per event loop iteration. Names matched against
+/// large patterns count several times.
 const NAME_BYTES: usize = 32 << 10;
-/// Frames after which a session waits for the next turn, if it has more producers and consumers than that.
+/// Number of frames after which a session yields until the next event loop iteration, if it has
+/// more than this many producers and consumers.
 const FRAMES: u8 = 128;
-/// An ACK with many ids counts as one more frame for each so many bytes.
+/// A large command, such as an ACK with many ids, counts as one extra frame per this many bytes.
 const COMMAND_BYTES: usize = 128;
-/// Such an ACK also ends the turn of a session with more clients than this. For fewer, queueing its frames costs more.
+/// A large ACK also makes a session yield if it has more than this many producers and consumers.
+/// With fewer, queueing its frames would cost more than it saves.
 const FEW_CLIENTS: usize = 8;
-/// Such sessions that go on in one turn.
+/// Maximum number of yielded sessions that are resumed per event loop iteration.
 const RESUMED: usize = 2;
 
-/// Counts a frame without a cost. These add up too if each is for another topic: they then share no dispatch and no cache line.
+/// Counts a cheap frame, and returns whether the session must yield to other sessions. Cheap frames
+/// add up if each is for a different topic, because they then share no dispatch pass and no cache
+/// lines.
 #[inline]
 pub(super) fn has_had_its_turn(session: &mut Session, command_len: usize) -> bool {
     let count = usize::from(session.holds.frames) + 1 + command_len / COMMAND_BYTES;
@@ -42,7 +49,7 @@ pub(super) fn has_had_its_turn(session: &mut Session, command_len: usize) -> boo
     clients > FRAMES.into() || (clients > FEW_CLIENTS && command_len >= COMMAND_BYTES)
 }
 
-/// What a command costs, in units.
+/// Returns the cost of a command, in units of the per-iteration budget.
 #[inline]
 pub(super) fn cost(kind: Type) -> u32 {
     match kind {
@@ -63,24 +70,27 @@ pub(super) fn cost(kind: Type) -> u32 {
     }
 }
 
-/// The sessions that wait for a turn. A session is in each queue at most once, because its later frames wait too.
+/// The queues of sessions with work deferred to a later event loop iteration. A session is in each
+/// queue at most once, because its later frames wait too.
 #[derive(Default)]
 pub(super) struct Turns {
-    /// The sessions with a command that waits.
+    /// The sessions whose next command is waiting for budget.
     pub(super) commands: VecDeque<SessionRef>,
-    /// The sessions that [have had their turn](has_had_its_turn). They need no units to go on.
+    /// The sessions that [had to yield](has_had_its_turn) after many cheap frames. They need no
+    /// budget to resume.
     pub(super) paused: VecDeque<SessionRef>,
     /// The sessions whose topic list is being filtered.
     pub(super) lists: VecDeque<SessionRef>,
     /// The sessions that have layout updates to send.
     pub(super) layouts: VecDeque<SessionRef>,
-    /// The sessions that are to be authorized again.
+    /// The scan that re-authorizes all sessions after a permission change.
     recheck: super::revocation::Recheck,
     pub(super) ending: Ending,
 }
 
 impl Sessions {
-    /// Permissions or super users have changed: the next turns authorize every session again.
+    /// Schedules the re-authorization of every session after permissions or super users have
+    /// changed.
     pub(crate) fn permissions_changed(&mut self, cx: &Context) {
         if cx.settings.authorizer.is_some() {
             self.turns.recheck.schedule(self.sessions.slots());
@@ -93,7 +103,8 @@ impl Sessions {
                 continue;
             };
             session.holds.turn = false;
-            // Even if a hold has come since: behind a held frame, nothing overtakes the publishes that wait for a rate.
+            // Handle the deferred frame even if the session was throttled in the meantime, because
+            // a deferred frame stops control commands from overtaking rate-limited publishes.
             if let Some(frame) = session.conn.held_frame.take() {
                 session.handle(cx, hot::command_type(frame.command()).ok(), *frame, now);
             }
@@ -101,7 +112,8 @@ impl Sessions {
         }
     }
 
-    /// Ends a turn and renews the units. True if work is left for the next turn.
+    /// Renews the command budget and continues deferred session work. Returns `true` if work
+    /// remains for the next event loop iteration.
     pub(crate) fn next_turn(&mut self, cx: &mut Context, now: Now) -> bool {
         cx.turn_units = UNITS;
         self.turns.ending.advance(cx);
@@ -133,7 +145,7 @@ impl Sessions {
             if session.topic_lists.filter(&mut session.conn, cx, &mut left) {
                 session.settle(cx, now);
             } else {
-                // The others first.
+                // Requeue at the back, so that other sessions' listings are served first.
                 self.turns.lists.push_back(target);
             }
         }

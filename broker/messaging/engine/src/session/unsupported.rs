@@ -9,9 +9,10 @@ use crate::reply;
 const NO_TXN: &str = "Transactions are not enabled on this broker: transactionCoordinatorEnabled";
 const OF_BROKERS: &str = "Only the coordinator ends a transaction on a topic: send END_TXN";
 
-/// Refuses a command. One that has no refusal in the protocol ends the connection.
+/// Rejects an unsupported command. If the protocol has no error response for the command, the
+/// connection is closed.
 pub(super) fn refuse(conn: &mut Connection, cx: &mut Context, kind: Type, command: BaseCommand) {
-    // It has no response.
+    // WATCH_TC_ASSIGNMENTS_CLOSE has no response, so it is ignored.
     if kind == Type::WatchTcAssignmentsClose {
         return;
     }

@@ -23,11 +23,13 @@ use crate::topic::footprint::Size;
 use crate::topic::segment;
 use crate::topic::transactions;
 
-/// Idle topics of a shard that a diagnosis of the whole broker reports: those with the largest backlogs.
+/// Number of a shard's unloaded topics that a broker-wide diagnosis reports, chosen by largest
+/// backlog.
 const IDLE_FINDINGS: usize = 16;
 
-/// A coordinator is made by its first transaction. So is a partition or segment that nobody has opened: a lazy producer
-/// adds it while it is still connecting.
+/// Returns whether a transaction request creates its missing topic. A coordinator's topic is
+/// created by its first transaction. So is a partition or segment that no client has opened,
+/// because a lazy producer adds it to the transaction while still connecting.
 fn is_made_for_transaction(
     shard: &Shard,
     cx: &ShardContext<'_>,
@@ -36,7 +38,8 @@ fn is_made_for_transaction(
 ) -> bool {
     match request {
         TopicRequest::Transaction(TransactionRequest::Open { .. }) => true,
-        // Only a write shows that no later owner of the shard has the coordinator.
+        // In a cluster, create the coordinator's topic even for these requests: only a committed
+        // write proves that no later owner of the shard has the coordinator.
         TopicRequest::Transaction(
             TransactionRequest::Add { .. }
             | TransactionRequest::End { .. }
@@ -50,7 +53,7 @@ fn is_made_for_transaction(
     }
 }
 
-/// The limit that keeps a subscription from creating its topic, if any does.
+/// Returns the error if a limit prevents a subscription request from creating its topic.
 fn creation_refusal(cx: &ShardContext<'_>, name: &TopicName) -> Option<Answer> {
     match cx.common.namespaces.is_full(cx.engine, name, 1) {
         true => Some(Answer::Conflict(TOO_MANY.into())),
@@ -58,7 +61,7 @@ fn creation_refusal(cx: &ShardContext<'_>, name: &TopicName) -> Option<Answer> {
     }
 }
 
-/// The refusal of a new topic for which there is no memory.
+/// Returns the error response if there is no memory for a new topic.
 fn memory_refusal(
     cx: &ShardContext<'_>,
     name: &TopicName,
@@ -69,7 +72,8 @@ fn memory_refusal(
     Some(Answer::Crowded(cause.to_string()))
 }
 
-/// The subscription at which a page resumes a topic, if it does.
+/// Returns the subscription at which a page resumes `topic`, if the previous page ended within that
+/// topic.
 fn resumed<'a>(from: Option<&'a PageStart>, topic: &str) -> Option<&'a str> {
     from.filter(|from| from.topic == topic)?
         .subscription
@@ -133,8 +137,9 @@ impl Shard {
         self.answer_after_commit(cx, names, responder, Answer::Created { existed });
     }
 
-    /// Says that topics exist or are gone once a crash cannot change that. A repeated request may find the work of its
-    /// first attempt in memory only.
+    /// Sends a response about the existence of topics once the log has committed, so that a crash
+    /// cannot contradict it. A retried request may find the effect of its first attempt only in
+    /// memory.
     pub(super) fn answer_after_commit(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -282,7 +287,7 @@ impl Shard {
                 cx.engine.answer(responder, answer);
             }
             TopicRequest::Delete { .. } => self.delete_topic(cx, key, Some(responder)),
-            // Clients are closed and reconnect, and the counters begin anew.
+            // Unloading closes the clients, which then reconnect, and resets the topic's counters.
             TopicRequest::Unload => {
                 self.with_topic(cx, key, |topic, cx| {
                     topic.close_clients(cx, true);
@@ -303,7 +308,8 @@ impl Shard {
         }
     }
 
-    /// Hands a topic the answer to its request about a transaction, unless it was deleted.
+    /// Passes the response to a transaction request to the topic that sent it, unless the topic was
+    /// deleted.
     pub(crate) fn transaction_answered(&mut self, cx: &mut ShardContext<'_>, answer: &TopicAnswer) {
         if let Some(key) = self.topics.named(&answer.topic) {
             self.with_topic(cx, key, |topic, cx| {
@@ -319,7 +325,8 @@ impl Shard {
         }
     }
 
-    /// Adds the metrics of its topics from `from` on to a page. Returns where the next page begins, if this one is full.
+    /// Adds the metrics of the shard's topics, starting at `from`, to a page. Returns the start of
+    /// the next page if the page is full.
     pub(crate) fn metrics(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -332,7 +339,8 @@ impl Shard {
         }
         let start = from.map_or("", |from| &from.topic);
         let corrections = self.commits.idle_totals.scrapes.resume(start);
-        // Each topic but a resumed one costs at least one unit, and one more is needed to begin the next page.
+        // Each topic except a resumed one costs at least one budget unit, and one more topic is
+        // needed to start the next page.
         let names = self.topics.names_from(start);
         let keys: Vec<_> = names.take(budget.left + 2).map(|(_, key)| key).collect();
         for key in keys {
@@ -361,7 +369,8 @@ impl Shard {
         None
     }
 
-    /// The finding that the shard is out of service, if it is, about the whole broker or about one of its topics.
+    /// Returns a diagnosis finding if the shard is damaged and out of service. The finding is about
+    /// `topic`, or else about the whole broker.
     pub(crate) fn damage_finding(&self, topic: Option<&TopicName>) -> Option<Finding> {
         let cause = Cause::DamagedShard(self.commits.number);
         self.commits.is_damaged().then(|| Finding {
@@ -373,7 +382,8 @@ impl Shard {
         })
     }
 
-    /// Examines the idle topic `wanted` with its partitions and segments, or else those with the largest backlogs.
+    /// Diagnoses the unloaded topic `wanted` with its partitions and segments. If `wanted` is
+    /// empty, diagnoses the unloaded topics with the largest backlogs.
     fn diagnose_idle(&self, wanted: &str, segments: Option<&str>, diagnosis: &mut Diagnosis<'_>) {
         let (idle, prefix) = (self.commits.idle(), format!("{wanted}-partition-"));
         let partitions = [&*prefix].into_iter().chain(segments).flat_map(|prefix| {
@@ -391,7 +401,8 @@ impl Shard {
         }
     }
 
-    /// Adds the keepers of its loaded and idle topics to a page, in the order of their names.
+    /// Adds the reasons why the shard's loaded and unloaded topics retain their data to a page, in
+    /// topic name order.
     fn find_keepers(&self, from: &str, diagnosis: &mut Diagnosis<'_>) -> Option<PageStart> {
         let mut loaded = self.topics.names_from(from).peekable();
         let mut idle = self.commits.idle().names_from(from).peekable();
@@ -408,7 +419,8 @@ impl Shard {
         }
     }
 
-    /// Adds what waits in its topics from `from` on to a page. Returns where the next page begins, if this one is full.
+    /// Adds the diagnosis findings for the shard's topics, starting at `from`, to a page. Returns
+    /// the start of the next page if the page is full.
     pub(crate) fn diagnose(
         &self,
         from: Option<&PageStart>,
@@ -417,7 +429,8 @@ impl Shard {
         if diagnosis.query.filter.keepers {
             return self.find_keepers(from.map_or("", |it| &it.topic), diagnosis);
         }
-        // The names of a topic's partitions begin with its own. Those of its segments are sorted after them.
+        // The names of a topic's partitions start with the topic's name. The names of its segments
+        // have a different prefix, which sorts later.
         let wanted = diagnosis.query.filter.topic.as_ref();
         let segments = wanted.filter(|it| it.as_str() == it.base());
         let segments = segments.map(|it| format!("{SEGMENT_SCHEME}{}/", it.path()));

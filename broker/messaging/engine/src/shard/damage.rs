@@ -1,4 +1,5 @@
-//! The damage that reads of a shard meet. Each place is reported once, and read again while somebody waits for it.
+//! Tracks the damaged data that a shard's reads encounter. Each location is reported once, and read
+//! again periodically while a reader waits for it.
 
 use rustc_hash::FxHashSet;
 use vela_log::sorted::Target;
@@ -8,19 +9,20 @@ use super::ShardContext;
 use crate::commit::CommitLog;
 use crate::timers::{Timer, Timers};
 
-/// Until damage is read again, milliseconds.
+/// Delay before damaged data is read again, in milliseconds.
 const RECHECK_MS: u64 = 10_000;
-/// Places that are remembered as reported. A full list is cleared, and they are reported again.
+/// Maximum number of damaged locations remembered as reported. When full, the set is cleared and
+/// the locations are reported again.
 const REPORTED_MAX: usize = 4096;
 
-/// What a read was for.
+/// The location of a damaged read: a log block, or a topic's entries in the tables.
 #[derive(Copy, Clone, Eq, Hash, PartialEq)]
 pub(super) enum Place {
     Block(u64),
     Sorted(TopicId, Target),
 }
 
-/// See the module.
+/// The damaged locations that a shard has already reported, and whether a retry is scheduled.
 #[derive(Default)]
 pub(super) struct Damage {
     reported: FxHashSet<Place>,
@@ -45,12 +47,14 @@ impl Damage {
         }
         let is_new = self.reported.insert(place);
         cx.engine.counters.damaged_blocks += u64::from(is_new);
-        // A lost file has thousands of places.
+        // Log only the first new damage per retry interval, because one lost file causes thousands
+        // of damaged locations.
         if is_new && is_first {
             let error = error.replace(REMEDY, cx.engine.remedy());
             tracing::error!(shard = commits.number, %error, "stored entries cannot be read");
             if cx.engine.cluster.is_some() && matches!(place, Place::Block(_)) {
-                // The next owner would have to replay the block.
+                // Checkpoint past the damaged block, or the shard's next owner would have to replay
+                // it.
                 commits.checkpoint.request();
             }
         }

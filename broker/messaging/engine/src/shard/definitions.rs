@@ -1,8 +1,10 @@
-//! A name is of one kind: plain, partitioned or scalable. The shard of the name decides which.
+//! Ensures that a topic name has only one kind: plain, partitioned or scalable. The shard that the
+//! name hashes to makes this decision.
 //!
-//! A plain topic is in the shard's log, and the other two kinds are keys of the metadata. The shard
-//! writes those keys itself, and *holds* the name from its decision until it knows the outcome of
-//! the write. It creates no plain topic of a name that it holds, or that has such a key.
+//! A plain topic is stored in the shard's log, and the other two kinds are *defined* by metadata
+//! keys. The shard writes those keys itself, and reserves (*holds*) the name from its decision
+//! until it knows the outcome of the write. It creates no plain topic under a name that is reserved
+//! or has such a key.
 
 use std::collections::BTreeMap;
 
@@ -20,55 +22,58 @@ use crate::name::{Domain, TopicName};
 use crate::timers::Timer;
 use crate::topic::segment::{self, Listing};
 
-/// Held names of a shard, and requests that wait for them. Further ones are told to try again.
+/// Maximum number of a shard's reserved topic names plus the requests waiting for them. Further
+/// requests get a retryable error.
 const MAX_PENDING: usize = 4096;
-/// The pause before writes with an unknown outcome are repeated, milliseconds.
+/// Delay before metadata writes with an unknown outcome are retried, in milliseconds.
 const RETRY_MS: u64 = 1000;
-/// Writes that a shard repeats after one pause. The others wait for the next.
+/// Maximum number of metadata writes that a shard retries at a time. The others wait for the next
+/// retry interval.
 const MAX_RETRIES: usize = 64;
-/// For so long a write with an unknown outcome holds its name although the store refuses the
-/// repetitions, milliseconds.
+/// How long a topic name stays reserved after a write with an unknown outcome, even if the store
+/// rejects the retries, in milliseconds.
 const DOUBT_MS: u64 = 30_000;
-/// Bytes of a hold beside its name, key and value.
+/// Memory overhead of a name reservation in addition to its name, key and value, in bytes.
 const HOLD_BYTES: usize = 512;
 
-/// Why a shard does not create a topic that it lacks.
+/// The reason why a shard cannot create a missing topic.
 pub(super) enum NameObstacle {
-    /// The definition with this id holds the name.
+    /// The name is reserved by the pending partitioned or scalable topic creation with this id.
     Held(u64),
     /// The name is that of a partitioned or scalable topic.
     OtherKind(String),
-    /// This core's metadata has no such partition or segment. The sender's may be newer.
+    /// This core's metadata has no such partition or segment. The sender's metadata may be newer.
     Unlisted(String),
     /// The namespace is missing, or the topic is being deleted.
     Closed(String),
 }
 
-/// What waits for the end of a definition.
+/// A request that waits for the creation of a partitioned or scalable topic to finish.
 pub(super) enum NameWaiter {
-    /// A request, which is handled anew then.
+    /// An admin request, which is handled again afterwards.
     Request(Box<Request>),
-    /// The deletion of this missing topic.
+    /// A request to delete this missing topic, which is answered once earlier creations in its
+    /// namespace have finished.
     Barrier(TopicName),
 }
 
 struct NameHold {
     name: TopicName,
     entry: (String, Bytes),
-    /// `None` once it has got the error of a write with an unknown outcome.
+    /// The requester; `None` after it was sent the error of a write with an unknown outcome.
     responder: Option<Responder>,
     /// When a write last ended with an unknown outcome, monotonic milliseconds.
     doubted_at: Option<u64>,
-    /// The write waits to be repeated.
+    /// Whether the metadata write is waiting to be retried.
     is_paused: bool,
     waiters: Vec<(Responder, NameWaiter)>,
     _charge: Charge,
 }
 
-/// The names that a shard holds.
+/// The topic names that a shard has reserved while it creates partitioned or scalable topics.
 #[derive(Default)]
 pub(super) struct Definitions {
-    /// By the ids in their tokens, which rise.
+    /// The name reservations, keyed by the increasing ids in their metadata request tokens.
     holds: BTreeMap<u64, NameHold>,
     ids: BTreeMap<TopicName, u64>,
     shares: FixedShares<MAX_PENDING>,
@@ -80,7 +85,7 @@ impl Definitions {
         self.holds.is_empty()
     }
 
-    /// Whether the outcome of a write is unknown.
+    /// Returns whether any metadata write has an unknown outcome.
     pub(super) fn has_doubts(&self) -> bool {
         self.holds.values().any(|it| it.doubted_at.is_some())
     }
@@ -90,8 +95,8 @@ impl Definitions {
         self.retry_at
     }
 
-    /// Why a missing topic cannot be created, if it cannot. Its sender has checked most of this,
-    /// but perhaps long ago.
+    /// Returns the reason why a missing topic cannot be created, if any. The request's sender has
+    /// checked most of this, but possibly long ago.
     pub(super) fn obstacle(&self, cx: &Context, name: &TopicName) -> Option<NameObstacle> {
         if !cx.metadata.has_namespace(name.namespace()) {
             let text = format!("Namespace {} does not exist", name.namespace());
@@ -104,7 +109,8 @@ impl Definitions {
         match segment::listing(cx, name) {
             Listing::Ordinary => {}
             Listing::Listed => return closed(),
-            // The children of a split or merge are created before the record lists them.
+            // The child segments of a split or merge are created before the stored layout lists
+            // them.
             Listing::Unknown(_) if cx.metadata.scalable(name).is_some() => return closed(),
             Listing::Taken((_, text)) => return Some(NameObstacle::OtherKind(text)),
             Listing::Unknown((_, text)) | Listing::Gone((_, text)) => {
@@ -126,7 +132,8 @@ impl Definitions {
         }
     }
 
-    /// Lets a request wait for a definition. A doubt may last long, so nothing waits for that.
+    /// Queues a request until the topic creation `id` finishes. If that creation's write has an
+    /// unknown outcome, which may last long, the request gets a retryable error instead.
     pub(super) fn wait(
         &mut self,
         cx: &mut Context,
@@ -154,7 +161,8 @@ fn has_key(cx: &Context, name: &TopicName) -> bool {
     cx.metadata.partitions(name.base()).is_some() || cx.metadata.is_scalable(name)
 }
 
-/// Why this core's metadata forbids a definition, if it does.
+/// Returns the error response if this core's metadata forbids creating a partitioned or scalable
+/// topic under `name`.
 fn refusal(cx: &Context, name: &TopicName, responder: &Responder) -> Option<Answer> {
     if cx.metadata.fences(responder.intent()) {
         Some(Answer::NotOwner)
@@ -202,7 +210,8 @@ pub(super) fn define(
         let text = format!("{MAX_PENDING} creations wait for the metadata store; try again");
         return cx.engine.answer(responder, Answer::Crowded(text));
     }
-    // A crash would bring back a plain topic whose deletion is not committed.
+    // Wait for the log to commit first, because a crash could bring back a plain topic of this name
+    // whose deletion is uncommitted.
     let awaits_log = is_logged && !shard.commits.is_committed();
     if awaits_log
         && shard.commits.is_stuck()
@@ -233,7 +242,8 @@ pub(super) fn define(
     }
 }
 
-/// Writes the key of a held name. The metadata may have changed while the log committed.
+/// Writes the metadata key for a reserved topic name, after checking again, because the metadata
+/// may have changed while the log was committing.
 pub(super) fn write(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64) {
     let Some(hold) = shard.definitions.holds.get_mut(&id) else {
         return broken!("there is no definition {id} to write");
@@ -253,7 +263,8 @@ pub(super) fn write(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64) {
     });
 }
 
-/// The store has answered a write. `Ok(false)`: the key existed.
+/// Handles the result of writing a topic's definition to the metadata store. `Ok(false)` means that
+/// the key already existed.
 pub(crate) fn written(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
@@ -282,7 +293,8 @@ pub(crate) fn written(
     if hold.doubted_at.is_none() || has_key(cx.engine, &hold.name) {
         return end(shard, cx, id, answer);
     }
-    // No read can tell that the write will not take effect later. A repetition that succeeds can.
+    // Retry the write: no read can prove that it will not take effect later, but a successful retry
+    // settles the outcome.
     hold.is_paused = true;
     if let Some(responder) = hold.responder.take() {
         cx.engine.answer(responder, answer);
@@ -296,7 +308,8 @@ pub(crate) fn written(
             .answer(responder, Answer::Crowded(being_created(&hold.name)));
     }
     plan_retry(shard, cx);
-    // A move to another broker needs the store anyway, so that one waits.
+    // Cancel only a move to another core. A move to another broker needs the metadata store anyway,
+    // so it can wait.
     if matches!(shard.leaving_for, Some(Destination::Core(_))) {
         shard.cancel_drain(cx);
     }
@@ -329,7 +342,8 @@ pub(super) fn retry(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     ids.into_iter().for_each(|id| write(shard, cx, id));
 }
 
-/// This core's metadata has the key of a name. A repetition would now only undo a later deletion.
+/// Completes a paused topic creation once its key appears in this core's metadata. Retrying the
+/// write now could only undo a later deletion.
 pub(crate) fn key_stored(shard: &mut Shard, cx: &mut ShardContext<'_>, name: &TopicName) {
     let all = &shard.definitions;
     if let Some(id) = all.ids.get(name).copied()
@@ -339,7 +353,8 @@ pub(crate) fn key_stored(shard: &mut Shard, cx: &mut ShardContext<'_>, name: &To
     }
 }
 
-/// Releases a name, and continues what has waited for it.
+/// Releases a reserved topic name, sends `answer`, and resumes the requests that waited for the
+/// name.
 pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer: Answer) {
     let all = &mut shard.definitions;
     let Some(hold) = all.holds.remove(&id) else {
@@ -354,7 +369,8 @@ pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer:
     for (responder, waiter) in hold.waiters {
         match waiter {
             NameWaiter::Barrier(name) => answer_missing(shard, cx, responder, name, id),
-            // As a message it follows a shard that drains.
+            // Repost the request as a message, so that it follows the shard if the shard is
+            // draining.
             NameWaiter::Request(request) => {
                 let route = cx.engine.routing.route(&hold.name);
                 cx.engine
@@ -367,8 +383,8 @@ pub(super) fn end(shard: &mut Shard, cx: &mut ShardContext<'_>, id: u64, answer:
     }
 }
 
-/// Answers the deletion of a missing topic when the definitions in its namespace with ids `below`
-/// have ended. The deletion of a namespace then finds all keys that this shard will ever write.
+/// Answers the deletion of a missing topic after all topic creations in its namespace with ids
+/// `below` have finished. A namespace deletion then finds all keys that this shard will ever write.
 pub(super) fn answer_missing(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,

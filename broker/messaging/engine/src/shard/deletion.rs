@@ -1,9 +1,10 @@
-//! Deleting a topic: first what the metadata store keeps of it, then the topic itself.
+//! Topic deletion: first the topic's keys in the metadata store, then the topic itself.
 //!
-//! While the store works, the topic still exists, but no client may join it and nothing may change it. A client that
-//! tries is told to retry, as by Pulsar, and then gets a new topic. So nothing that was acknowledged to a new client is
-//! deleted. A stop in between leaves a topic without its schemas and policies. The admin API's intent then completes
-//! the deletion; an inactive topic is judged anew.
+//! While the keys are being deleted, the topic still exists, but no client may join it and nothing
+//! may change it. As in Pulsar, a client that tries is told to retry, and then gets a new topic, so
+//! nothing confirmed to a new client is deleted. A shutdown in between leaves a topic without its
+//! schemas and policies. The admin API's stored operation (intent) then completes the deletion, and
+//! an inactive topic is evaluated again.
 
 use vela_base::invariant::{broken, subtract};
 use vela_log::Record;
@@ -18,27 +19,28 @@ use crate::name::TopicName;
 use crate::topic::admin::metrics::take_traffic;
 use crate::topic::compaction;
 
-/// Keys of one table that a deletion asks the store to delete at once. The others wait.
+/// Maximum number of metadata keys of one key set that a topic deletion removes concurrently.
 const KEYS_AT_ONCE: usize = 8;
 
-/// A deletion that waits for the metadata store.
+/// A topic deletion that is waiting for the metadata store.
 pub(super) struct Deletion {
     topic: TopicKey,
-    /// What is left to delete, in order.
+    /// The sets of metadata keys that remain to be deleted, in order.
     sets: std::vec::IntoIter<KeySet>,
-    /// What is left of the current set.
+    /// The remaining keys of the current key set.
     keys: Vec<String>,
-    /// Requests that the store has not answered.
+    /// Number of metadata requests in flight.
     requests: usize,
-    /// The store's error, if one of them failed.
+    /// The metadata store's error, if any request failed.
     error: Option<String>,
-    /// The requests of the admin API that wait for it; none if the topic is inactive. HTTP bounds their number.
+    /// The admin requests waiting for this deletion; empty if the topic is deleted for inactivity.
+    /// The HTTP server bounds their number.
     responders: Vec<Responder>,
     _job: JobGuard,
 }
 
-/// The keys of a topic in the metadata store. What partitions have in common belongs to the
-/// partitioned topic, and likewise with segments.
+/// Returns the metadata keys to delete with a topic. Partitions and segments have none, because
+/// their shared keys belong to the partitioned or scalable topic.
 fn metadata_keys(cx: &Context, name: &TopicName) -> Vec<KeySet> {
     if name.partition() >= 0 || cx.metadata.is_scalable(name) {
         return Vec::new();
@@ -46,7 +48,8 @@ fn metadata_keys(cx: &Context, name: &TopicName) -> Vec<KeySet> {
     let mut sets = keys::of_topic(name.base());
     sets.retain(
         |(KeySet::One(key) | KeySet::Below(key))| match Table::of(key).map(|it| it.0) {
-            // These would be of a topic of another kind that has taken the name.
+            // Skip these keys: they would belong to a partitioned or scalable topic that has taken
+            // the same name.
             Some(
                 Table::Partitioned | Table::Scalable | Table::ScalableSubscription | Table::Drained,
             ) => false,
@@ -96,7 +99,8 @@ impl Shard {
         self.delete_keys(cx, id, deletion);
     }
 
-    /// Makes the next requests of a deletion, or removes the topic if no key is left.
+    /// Issues the next metadata requests of a topic deletion, or removes the topic if no key is
+    /// left.
     fn delete_keys(&mut self, cx: &mut ShardContext<'_>, id: u64, mut deletion: Deletion) {
         let (shard, effects) = (deletion.topic.shard, &mut cx.engine.effects);
         if deletion.keys.is_empty() {
@@ -150,7 +154,8 @@ impl Shard {
         let Some(text) = deletion.error.take() else {
             return self.delete_keys(cx, id, deletion);
         };
-        // An inactive topic is tried again after another period.
+        // Keep the topic. If it is inactive, its deletion is retried after another inactivity
+        // period.
         let topic = &mut self.topics[deletion.topic];
         (topic.deleting, topic.unused_since) = (false, None);
         tracing::warn!(topic = %topic.name, %text, "the metadata of a topic could not be deleted: the topic stays");
@@ -163,7 +168,8 @@ impl Shard {
         }
     }
 
-    /// Removes a topic from the log and from memory. The next client that names it gets a new one.
+    /// Removes a topic from the log and from memory. The next client that uses the name gets a new
+    /// topic.
     pub(super) fn remove_topic(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -177,7 +183,8 @@ impl Shard {
                 cx.commits.append(&Record::TopicDeleted {
                     topic: topic.state.id,
                 });
-                // After that record: a crash must not leave the topic without its view.
+                // Discard the compacted view only after the deletion record, so that a crash cannot
+                // leave the topic without its view.
                 compaction::discard_view(topic, cx);
             }
             for responder in responders {

@@ -13,7 +13,8 @@ use crate::topic::Topic;
 
 pub(super) struct Directory {
     shard: ShardId,
-    /// Boxed, or a table that grows would copy megabytes in one turn, and never give them back.
+    /// The loaded topics. They are boxed, or growing the table would copy megabytes in one event
+    /// loop iteration, and never free that memory.
     topics: Table<TopicSlot, Box<Topic>>,
     by_name: BTreeMap<Arc<str>, TopicKey>,
     /// The persistent topics.
@@ -58,7 +59,7 @@ impl Directory {
         self.topics.is_empty()
     }
 
-    /// The topic of a key that may have outlived it.
+    /// Returns the topic for `key`, or `None` if the topic has been removed.
     #[inline]
     pub(super) fn find_mut(&mut self, key: TopicKey) -> Option<&mut Topic> {
         self.topics.find_mut(key.slot).map(Box::as_mut)
@@ -68,7 +69,7 @@ impl Directory {
         self.by_name.get(name.as_str()).copied()
     }
 
-    /// The names from `from` on, in order.
+    /// Returns the names and keys of the loaded topics in name order, starting at `from`.
     pub(super) fn names_from<'a>(
         &'a self,
         from: &str,

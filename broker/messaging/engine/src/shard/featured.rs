@@ -1,5 +1,6 @@
-//! The unused topics with the largest backlogs stay loaded while memory is roomy. Only a loaded topic shows its
-//! subscriptions in lists and metrics, and these are the ones that an operator looks for.
+//! Keeps the unused topics with the largest backlogs loaded (*featured*) while memory is plentiful.
+//! Only a loaded topic shows its subscriptions in listings and metrics, and operators look for
+//! these topics first.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +14,11 @@ use crate::context::Context;
 use crate::idle_totals::NOTABLE_BACKLOG;
 use crate::topic::Topic;
 
-/// The topics of all shards together. Each shard has room for two at least.
+/// Number of large-backlog topics kept loaded across all shards. Each shard may keep at least two.
 const FEATURED: usize = 32;
 
-/// Their backlogs, in entries.
+/// The unused topics that stay loaded because of their large backlogs, each with its backlog in
+/// entries.
 #[derive(Default)]
 pub(super) struct Featured(BTreeMap<TopicId, u64>);
 
@@ -27,13 +29,14 @@ fn room(cx: &Context) -> usize {
     }
 }
 
-/// The bytes of one, so that all take a 64th of the memory at most.
+/// Returns the maximum size in bytes of one topic kept loaded for its backlog, so that all of them
+/// together use at most 1/64 of the memory.
 fn weight_max(cx: &Context) -> usize {
     cx.account.working_size() as usize / 64 / FEATURED.max(2 * cx.routing.shards() as usize)
 }
 
 impl Featured {
-    /// Whether the topic is among the largest now.
+    /// Records a topic's backlog, and returns whether it is among the `room` largest backlogs.
     fn offer(&mut self, id: TopicId, backlog: u64, room: usize) -> bool {
         self.0.insert(id, backlog);
         self.0.retain(|_, it| *it >= NOTABLE_BACKLOG);
@@ -45,7 +48,7 @@ impl Featured {
         self.0.contains_key(&id)
     }
 
-    /// Whether a topic stays that would be unloaded.
+    /// Returns whether a topic that is due for unloading stays loaded because of its large backlog.
     pub(super) fn keeps(&mut self, topic: &Topic, cx: &Context) -> bool {
         let state = &*topic.state;
         let backlogs = state
@@ -61,7 +64,7 @@ impl Featured {
     }
 }
 
-/// Loads the idle topics that have become featured, as after a start.
+/// Loads the unloaded topics whose backlogs are now among the largest, for example after startup.
 pub(super) fn load(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     let (idle, topics, featured) = (
         shard.commits.idle(),
@@ -84,7 +87,8 @@ pub(super) fn load(shard: &mut Shard, cx: &mut ShardContext<'_>) {
         .largest_backlogs()
         .take(room)
         .filter_map(|id| idle.get(id));
-    // Half the weight at which a topic is not kept, so that none comes and goes.
+    // Load only topics below half of the size limit for keeping them, so that no topic is
+    // repeatedly loaded and unloaded.
     let light =
         largest.filter(|it| it.loaded_bytes() < weight_max(cx.engine) / 2 && it.large_bytes() == 0);
     let new = light.filter(|it| {

@@ -1,6 +1,8 @@
-//! What a shard knows of its idle topics beside their records, and the passes of the periodic checks over them.
+//! A shard's additional state about its unloaded (idle) topics, and the passes of the periodic
+//! checks over those topics.
 //!
-//! These passes are apart from those over loaded topics, which must not wait while a million topics are loaded in turn.
+//! These passes are separate from the passes over loaded topics, which must not wait while a
+//! million topics are loaded one after another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,40 +21,44 @@ use crate::topic::lifetime;
 use crate::topic::lifetime::idle::{Due, Idle, Rules};
 use crate::topic::residence::{Notes, seconds};
 
-/// Topics that the checks of a core load in a second.
+/// Maximum number of topics that a core's periodic checks load per second.
 const LOADS_PER_SECOND: u64 = 1000;
-/// Topics that a pass loads before it pauses. It also pauses while four times as many wait for their reads.
+/// Number of topics that a check loads before it pauses. The check also pauses while four times as
+/// many loads are pending.
 pub(super) const STEP_LOADS: usize = 16;
-/// Records that cost as much time as the check of a loaded topic.
+/// Number of unloaded topics' records that take as long to check as one loaded topic.
 const RECORDS_PER_UNIT: usize = 4;
-/// Until a topic is loaded again for a check that its summary cannot decide, seconds.
+/// Minimum interval, in seconds, at which an unloaded topic is loaded for a check that its summary
+/// cannot decide.
 const RECHECK_SECONDS: u32 = 3600;
 /// How long a pass pauses while the shard is busy, milliseconds.
 pub(super) const PAUSE_MS: u64 = 100;
 
-/// One pass of a check, running or planned.
+/// A running or scheduled pass of a periodic check over the unloaded topics.
 struct Pass {
-    /// The deadline of its timer.
+    /// The deadline of the pass's timer, in monotonic milliseconds.
     at: u64,
-    /// The name at which it continues.
+    /// The topic name at which the pass continues.
     next: String,
 }
 
-/// See the module.
+/// A shard's in-memory state about its unloaded (idle) topics, and the progress of periodic checks
+/// over them.
 #[derive(Default)]
 pub(super) struct IdleState {
     notes: BTreeMap<TopicId, Notes>,
     notes_bytes: usize,
-    /// Idle topics with their companions.
+    /// Pairs of an unloaded topic and the hidden topic (companion) that stores its compacted view.
     pub(super) views: BTreeSet<(TopicId, TopicId)>,
-    /// When the shard had its first turn on this core, monotonic seconds. No absence of clients began earlier.
+    /// The time the shard first ran on this core, in monotonic seconds. A topic never counts as
+    /// unused before that time.
     pub(super) attached: Option<u32>,
-    /// When policies of idle topics last changed, likewise.
+    /// The time the policies of unloaded topics last changed, in monotonic seconds.
     changed: u32,
     passes: BTreeMap<Check, Pass>,
-    /// The timer for the topics whose replicators have a backlog is set.
+    /// Whether the timer for loading topics with a replication backlog is set.
     pub(super) loads_behind: bool,
-    /// For the notes.
+    /// The memory charge for `notes`.
     charge: Charge,
 }
 
@@ -96,7 +102,7 @@ impl IdleState {
         companions
     }
 
-    /// Since when a topic is known to have had no client, monotonic seconds.
+    /// Returns the time since which a topic is known to have had no client, in monotonic seconds.
     pub(super) fn since(&self, topic: &IdleTopic, now_ms: u64) -> u32 {
         topic.since().max(self.attached.unwrap_or(seconds(now_ms)))
     }
@@ -113,7 +119,8 @@ fn plan_pass(shard: &mut Shard, check: Check, at: u64, next: String) {
     shard.idle.passes.insert(check, Pass { at, next });
 }
 
-/// Has the pass of a check begin by `at`, unless it is running; `None` ends it.
+/// Schedules a check's pass over the unloaded topics to begin by `at`, unless it is already
+/// running. `None` cancels the pass.
 pub(super) fn plan(shard: &mut Shard, check: Check, at: Option<u64>) {
     let at = at.filter(|_| !shard.commits.idle().is_empty());
     match (take_pass(shard, check), at) {
@@ -126,8 +133,9 @@ pub(super) fn plan(shard: &mut Shard, check: Check, at: Option<u64>) {
     }
 }
 
-/// Policies of idle topics have changed. Like loaded ones they get a new TTL without waiting for its check, but the more
-/// there are, the longer changes are gathered: a pass visits them all.
+/// Schedules an early expiry check after the policies of unloaded topics have changed, so that a
+/// new TTL applies promptly. The delay grows with the number of topics to batch changes, because a
+/// pass visits them all.
 pub(super) fn policies_changed(shard: &mut Shard, now_ms: u64) {
     shard.idle.changed = seconds(now_ms);
     let wait_ms = shard.commits.idle().len() as u64 / 50;
@@ -139,7 +147,8 @@ pub(super) fn is_too_busy(shard: &Shard) -> bool {
     shard.loading.len() >= 4 * STEP_LOADS || shard.commits.log.is_full() || shard.commits.is_stuck()
 }
 
-/// Charges loads to the core's rate. Returns when their pass may go on, monotonic milliseconds.
+/// Charges topic loads to the core's load rate limit. Returns the time at which the check may
+/// continue, in monotonic milliseconds.
 pub(super) fn pay_for_loads(cx: &mut ShardContext<'_>, loads: usize) -> u64 {
     if loads == 0 {
         return cx.now.ms;
@@ -149,7 +158,7 @@ pub(super) fn pay_for_loads(cx: &mut ShardContext<'_>, loads: usize) -> u64 {
     *paid
 }
 
-/// Begins or continues the pass of a check.
+/// Begins or continues a periodic check's pass over the unloaded topics.
 pub(super) fn sweep(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
@@ -179,12 +188,14 @@ pub(super) fn sweep(
     }
 }
 
-/// The rules of the last topic, with its namespace if they are that namespace's.
+/// A cache of the lifetime rules of the last visited topic, with its namespace if the rules apply
+/// to the whole namespace.
 #[derive(Default)]
 struct LastRules<'a>(Option<&'a str>, Option<Rules>);
 
 impl<'a> LastRules<'a> {
-    /// `None` for an impossible name: such a topic is kept as it is.
+    /// Returns the lifetime rules for a topic, or `None` if its name is invalid. Such a topic is
+    /// left untouched.
     fn of(&mut self, cx: &Context, name: &'a str, work: &mut usize) -> Option<&Rules> {
         let (namespace, local) = split_stored(name);
         let has_own = cx.metadata.has_policy_of(name) || is_package_topic(local);
@@ -197,7 +208,8 @@ impl<'a> LastRules<'a> {
     }
 }
 
-/// The next topics for which a check has work, and the name after them.
+/// Returns the next unloaded topics for which a check has work, and the topic name at which to
+/// continue.
 fn find_due(
     shard: &mut Shard,
     cx: &ShardContext<'_>,

@@ -1,12 +1,13 @@
 //! Building a shard, attaching it to a core, and detaching it.
 //!
-//! A shard that is to leave *drains* first. It closes its consumers, refuses openings, ignores further SENDs, and
-//! closes each producer after its last receipt. When its log has committed and answered everything, it is taken apart.
-//! Clients reconnect and send again what had no receipt. None of that was stored, so a move doubles no message even
+//! A shard *drains* before it leaves. It closes its consumers, rejects new producers and consumers,
+//! ignores further SENDs, and closes each producer after its last receipt. Once its log has
+//! committed and answered everything, the shard is detached. Clients reconnect and resend the
+//! messages that had no receipt. None of those were stored, so a move duplicates no message even
 //! without deduplication.
 //!
-//! What is not in the log does not move, as with an unload in Pulsar: non-persistent topics, the positions of readers,
-//! and the counters of topics.
+//! State that is not in the log does not move, as with an unload in Pulsar: non-persistent topics,
+//! the positions of readers, and the counters of topics.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +33,8 @@ use crate::topic::admin::metrics::take_traffic;
 use crate::topic::clients::{Clients, moving_error};
 use crate::topic::{Topic, compaction};
 
-/// For so long a draining shard begins reads for GET_LAST_MESSAGE_ID, milliseconds. A request that needs more fails.
+/// How long a draining shard keeps starting reads for GET_LAST_MESSAGE_ID, in milliseconds. A
+/// request that needs longer fails.
 const DRAIN_READS_MS: u64 = 5000;
 
 /// Where a shard goes when it has drained.
@@ -54,7 +56,8 @@ impl std::fmt::Display for Destination {
 }
 
 impl Shard {
-    /// Builds a shard. At `log_budget` uncommitted bytes it holds the sessions that add to its log.
+    /// Builds a shard from its parts. At `log_budget` uncommitted bytes, the shard throttles the
+    /// sessions that append to its log.
     pub(crate) fn new(parts: ShardParts, log_budget: usize) -> Self {
         let (number, state) = (parts.number, parts.state);
         let mut commits = CommitLog::new(number, parts.log, state.next_topic, log_budget);
@@ -117,7 +120,8 @@ impl Shard {
         }
     }
 
-    /// Makes the shard's topics known to its core. Their policies are applied over the next turns.
+    /// Registers the shard's topics and memory with its core. The topics' policies are applied over
+    /// the next event loop iterations.
     pub(crate) fn attach(&mut self, cx: &mut ShardContext<'_>) {
         let names = self.topics.iter().map(|topic| &topic.name);
         cx.common.namespaces.count(cx.engine, names, true);
@@ -139,11 +143,12 @@ impl Shard {
         self.leaving_for.is_some()
     }
 
-    /// Begins to drain, for a move.
+    /// Starts draining the shard so that it can move.
     ///
     /// # Errors
-    /// The log cannot commit at present, so what the shard has in memory may be ahead of it.
-    /// Or a move between cores would wait for a metadata store that fails.
+    /// Fails if the shard is already moving, or if the log cannot commit, because the in-memory
+    /// state may then be ahead of the log. A move between cores also fails if it would have to wait
+    /// for a failing metadata store.
     pub(crate) fn begin_drain(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -176,7 +181,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Whether a draining shard goes on reading. It does not wait for the next attempt after a failed read.
+    /// Returns whether a draining shard still starts reads for pending requests. It does not wait
+    /// to retry a failed read.
     pub(super) fn reads_in_drain(&mut self, now_ms: u64) -> bool {
         let (topics, mut readers) = (&mut self.topics, self.commits.readers.iter());
         now_ms < self.reads_until
@@ -199,7 +205,8 @@ impl Shard {
         }
     }
 
-    /// Where to move, once nothing of the shard is under way in the log or in the metadata store.
+    /// Returns the shard's destination once it has finished draining, with nothing in flight in the
+    /// log or the metadata store.
     pub(crate) fn drained_for(&self) -> Option<Destination> {
         let is_quiet = || {
             self.commits.is_quiet()

@@ -1,7 +1,9 @@
-//! Loading an idle topic at its first use. Whatever names it waits in order until it is loaded.
+//! Loads an unloaded (idle) topic on first use. Requests for the topic wait in order until it is
+//! loaded.
 //!
-//! A light topic is read at once if it is stored, and unpacked at once: the counts of commands and reads bound that work.
-//! *Heavy* topics take turns for both steps by their weight, and need room in the account.
+//! A small topic is read from its catalog file and unpacked immediately; the limits on commands and
+//! reads bound that work. Large (*heavy*) topics are queued for both steps, are paced by their
+//! size, and need free memory.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,38 +27,40 @@ use crate::timers::Check;
 use crate::topic::lifetime::idle::Due;
 use crate::topic::{compaction, residence, segment};
 
-/// Openings and requests that may wait for idle topics in one shard. Further ones are told to try again.
+/// Maximum number of clients and requests that may wait for topics to load in one shard. Further
+/// ones get a retryable error.
 const MAX_WAITERS: usize = 16_384;
-/// Bytes of a loaded topic from which it is heavy.
+/// The loaded size in bytes at which a topic counts as heavy, so that its loading is paced.
 const HEAVY_BYTES: usize = 16 << 10;
-/// The heavy topics that are being read may weigh one part in so many of the account's working size.
+/// The large topics being read may together use the memory working size divided by this number.
 const READ_PARTS: u64 = 16;
-/// Between two lines in the broker's log about topics that cannot be read, milliseconds.
+/// Minimum interval between two log messages about topics that cannot be read, in milliseconds.
 const REPORT_MS: u64 = 10_000;
 
-/// What needs an idle topic.
+/// A client, request or task that is waiting for an unloaded topic to be loaded.
 pub(super) enum Waiter {
-    /// The opening of a suspended client.
+    /// A producer or consumer whose open request is suspended.
     Opening {
         client: ClientRef,
         consumes: bool,
     },
     Request(Box<(Responder, TopicName, TopicRequest)>),
     Check(Check, Due),
-    /// Its replicators, which go to work when it is loaded.
+    /// The topic's replicators, which start working once it is loaded.
     Replicators,
-    /// Lists and metrics, for its large backlog.
+    /// Listings and metrics, which show the subscriptions of topics with a large backlog.
     Featured,
 }
 
-/// Those that wait, by the topic that is being loaded.
+/// The topics that a shard is loading, and the requests waiting for them.
 #[derive(Default)]
 pub(super) struct Loading {
     waiters: BTreeMap<TopicId, Vec<Waiter>>,
-    /// The heavy topics among those that wait for their read, and for their unpacking.
+    /// The queues of large (heavy) topics that wait to be read, and to be unpacked.
     to_read: VecDeque<TopicId>,
     to_unpack: VecDeque<TopicId>,
-    /// The memory of heavy and large topics from their read to their unpacking, and its sum.
+    /// The memory charged for each large topic from its read until it is unpacked, and the total of
+    /// those charges.
     charges: BTreeMap<TopicId, Charge>,
     charged: u64,
     len: usize,
@@ -79,7 +83,8 @@ impl Loading {
         self.len += 1;
     }
 
-    /// Takes the waiters of a topic, and ends its charge. A drain may have sent them away.
+    /// Takes a topic's waiters, and releases the memory charged for its load. There may be no
+    /// waiters if the shard has started draining.
     fn take(&mut self, id: TopicId) -> Vec<Waiter> {
         let bytes = self.charges.remove(&id).map_or(0, |it| it.bytes());
         subtract!(self.charged, bytes, "bytes of topics that are read");
@@ -89,7 +94,7 @@ impl Loading {
     }
 }
 
-/// Loads an idle topic, and continues with `waiter` then.
+/// Loads an unloaded topic, and then resumes `waiter`.
 pub(super) fn load_for(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Waiter) {
     let growth = growth_at_load(shard, cx, id);
     if growth > 0 && !fits(&cx.engine.account, growth) {
@@ -107,7 +112,7 @@ pub(super) fn load_for(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId
     }
 }
 
-/// The weight of an idle topic if it is heavy, in bytes.
+/// Returns the loaded size of an unloaded topic in bytes, if it is at least `HEAVY_BYTES`.
 fn heavy_bytes(shard: &Shard, id: TopicId) -> Option<usize> {
     let bytes = shard.commits.idle().get(id)?.loaded_bytes();
     (bytes >= HEAVY_BYTES).then_some(bytes)
@@ -121,7 +126,7 @@ fn is_stored(shard: &Shard, id: TopicId) -> bool {
         .is_some_and(IdleTopic::is_stored)
 }
 
-/// Takes the next step for a topic that has waiters, or queues the topic for it.
+/// Starts the next loading step of a topic (read or unpack), or queues a large topic for that step.
 fn advance(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     match (is_stored(shard, id), heavy_bytes(shard, id)) {
         (true, None) => read(shard, cx, id),
@@ -132,7 +137,7 @@ fn advance(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     read_heavy(shard, cx);
 }
 
-/// Begins the reads of heavy topics that the shard's share allows.
+/// Starts reading queued large topics, as far as the shard's memory share allows.
 fn read_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     let shards = u64::from(cx.engine.routing.shards().max(1));
     let share = cx.engine.account.working_size() / READ_PARTS / shards;
@@ -143,7 +148,8 @@ fn read_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     }
 }
 
-/// Unpacks heavy topics. Each subscription takes one from `budget`, and so does whatever weighs as much.
+/// Unpacks queued large topics within `budget`. Each subscription costs one unit, as does other
+/// state of the same size.
 #[cold]
 pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
     while *budget > 0
@@ -151,7 +157,7 @@ pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget:
         && let Some(id) = shard.loading.to_unpack.pop_front()
     {
         *budget = budget.saturating_sub(heavy_bytes(shard, id).unwrap_or(0) / SUBSCRIPTION_BYTES);
-        // A catalog may have taken the topic while it waited.
+        // The topic's state may have been moved to a catalog file while it was queued.
         match is_stored(shard, id) {
             true => read(shard, cx, id),
             false => finish(shard, cx, id),
@@ -160,7 +166,8 @@ pub(super) fn unpack_heavy(shard: &mut Shard, cx: &mut ShardContext<'_>, budget:
     read_heavy(shard, cx);
 }
 
-/// Requests the read of a stored topic. Its weight if it is heavy, its large bitmaps and a segment's growth are charged.
+/// Requests a read of a topic's state from its catalog file. Charges memory for a heavy topic's
+/// size, its large bitmaps, and a segment's new cursors.
 fn read(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     let waiters = take_admitted(shard, cx, id);
     let large = shard
@@ -189,7 +196,7 @@ fn read(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     shard.commits.request_load(id);
 }
 
-/// Unpacks a topic that is not stored, and continues with its waiters.
+/// Unpacks a topic whose state is in memory, and resumes its waiters.
 fn finish(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     for waiter in take_admitted(shard, cx, id) {
         unpack(shard, cx, id);
@@ -197,7 +204,7 @@ fn finish(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) {
     }
 }
 
-/// Takes the waiters of a topic, and refuses those for which it cannot be loaded now.
+/// Takes a topic's waiters, rejecting those for which there is not enough memory to load the topic.
 fn take_admitted(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Vec<Waiter> {
     let mut admitted = Vec::new();
     for waiter in shard.loading.take(id) {
@@ -218,8 +225,9 @@ fn take_admitted(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> V
     admitted
 }
 
-/// A client keeps its topic loaded, so that counts as growth of its tenant. Consumers may take a part of the reserve,
-/// because they free memory. After any other waiter the topic can leave again.
+/// Checks whether there is memory to load a topic for `waiter`. A client keeps the topic loaded, so
+/// that counts as growth of its tenant. Consumers may use part of the reserve, because they free
+/// memory. After any other waiter, the topic can be unloaded again.
 fn admit(account: &Account, record: &IdleTopic, waiter: &Waiter) -> Result<(), OutOfMemory> {
     let bytes = record.loaded_bytes() as u64;
     let is_light = bytes < HEAVY_BYTES as u64;
@@ -247,13 +255,15 @@ fn growth_at_load(shard: &Shard, cx: &ShardContext<'_>, id: TopicId) -> u64 {
     growth.unwrap_or(0)
 }
 
-/// Any load fits while memory is not full, because larger topics are not unloaded.
+/// Returns whether a load of `bytes` fits in memory. Any load fits while memory is not full,
+/// because topics too large for that are never unloaded.
 fn fits(account: &Account, bytes: u64) -> bool {
     let needed = account.needed();
     needed <= account.full_mark() || needed + bytes <= account.limit() - account.headroom() / 4
 }
 
-/// Makes a topic of a packed state. One with an impossible name stays as it is: no client can name it.
+/// Builds a loaded topic from its packed state. A topic with an invalid name stays unloaded,
+/// because no client can refer to it.
 fn unpack(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Option<TopicKey> {
     let record = shard.commits.idle().get(id)?;
     let (name, since) = (
@@ -273,7 +283,7 @@ fn unpack(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId) -> Option<T
     Some(key)
 }
 
-/// Continues what has waited. An earlier waiter may have deleted the topic.
+/// Resumes a waiter after its topic was loaded. An earlier waiter may have deleted the topic.
 fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Waiter) {
     match waiter {
         _ if shard.commits.idle().get(id).is_some() => refuse(
@@ -284,7 +294,7 @@ fn resume(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, waiter: Wai
             true,
         ),
         Waiter::Opening { client, .. } => {
-            // Its client may have closed it.
+            // The client may have closed the producer or consumer while it waited.
             if let Some((opening, _)) = shard.clients.take_opening(client) {
                 shard.open(cx, client, opening);
             }
@@ -309,7 +319,8 @@ fn refuse(shard: &mut Shard, cx: &mut ShardContext<'_>, waiter: Waiter, why: &st
     let text = |name: &TopicName| format!("Topic {name} cannot be loaded: {why}");
     match waiter {
         Waiter::Opening { client, .. } => {
-            // After ServiceNotReady clients would close the connection again and again, with all topics on it.
+            // For a lasting failure, avoid `ServiceNotReady`: clients would repeatedly close the
+            // connection, disrupting all its topics.
             let error = if lasts {
                 ServerError::PersistenceError
             } else {
@@ -329,12 +340,12 @@ fn refuse(shard: &mut Shard, cx: &mut ShardContext<'_>, waiter: Waiter, why: &st
             };
             cx.engine.answer(responder, answer(text(&name)));
         }
-        // The next pass finds the topic again.
+        // Background tasks need no response, because their next pass finds the topic again.
         Waiter::Check(..) | Waiter::Replicators | Waiter::Featured => {}
     }
 }
 
-/// The read of a stored topic has ended.
+/// Handles the result of reading a topic's state from its catalog file.
 pub(super) fn topic_read(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
@@ -390,7 +401,8 @@ fn give_up(shard: &mut Shard, cx: &mut ShardContext<'_>, id: TopicId, name: &Top
     }
 }
 
-/// The shard begins to drain, and has refused the openings. Requests follow it like those that come later.
+/// Cancels all topic loads when the shard starts draining. Waiting clients were already rejected;
+/// waiting admin requests are reposted so that they follow the shard.
 pub(super) fn begin_drain(shard: &mut Shard, cx: &mut ShardContext<'_>) {
     for waiter in std::mem::take(&mut shard.loading)
         .waiters

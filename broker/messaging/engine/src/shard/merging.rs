@@ -1,4 +1,5 @@
-//! A shard's part in sorting and merging: going over its topics for the [`Merger`](crate::commit::Merger).
+//! A shard's part in sorting and merging: iterating over its topics on behalf of the
+//! [`Merger`](crate::commit::Merger).
 
 use vela_base::invariant::subtract;
 use vela_limiter::Reason;
@@ -12,27 +13,32 @@ use super::{Shard, ShardContext, loading};
 use crate::commit::Survey;
 use crate::topic::lifetime::{offload, retention};
 
-/// Extents of the index that the steps of a core's shards count or drop in one turn, about.
+/// Approximate number of in-memory index items (extents) that a core's shards scan or drop per
+/// event loop iteration. The other costs here use the same unit.
 const STEP_EXTENTS: usize = 16_384;
-/// What a step gets when others have used that up.
+/// Minimum budget of a shard's merger step, in index items, when other shards have used up the
+/// core's budget.
 const STEP_EXTENTS_MIN: usize = 2048;
-/// A step takes [`STEP_EXTENTS`] once for each so many packed topics, up to [`HASTE_MAX`] times.
+/// A merger step gets one [`STEP_EXTENTS`] budget per this many unloaded in-memory (packed) topics,
+/// up to [`HASTE_MAX`] budgets.
 const HASTE_TOPICS: usize = 4096;
 const HASTE_MAX: usize = 8;
-/// What a topic costs beside its extents.
+/// The fixed budget cost of visiting a topic, in addition to its index items (extents).
 const TOPIC_EXTENTS: usize = 96;
-/// What each of its subscriptions costs, and as much again if it is packed.
+/// The budget cost of each subscription of a visited topic. The cost doubles for an unloaded
+/// (packed) topic.
 const SUBSCRIPTION_EXTENTS: usize = 8;
-/// What a packed topic costs on top of that, beside one for each [`PACKED_BYTES`] of it.
+/// The additional budget cost of an unloaded (packed) topic, plus one unit per [`PACKED_BYTES`] of
+/// its size.
 const PACKED_EXTENTS: usize = 160;
 const PACKED_BYTES: usize = 8;
-/// Changing a packed topic costs so many times as much as reading it.
+/// The cost of modifying an unloaded (packed) topic, as a multiple of the cost of reading it.
 const REPACK_FACTOR: usize = 3;
-/// What a survey costs beside its topics.
+/// The fixed budget cost of an index scan (survey), in addition to the cost of its topics.
 const SURVEY_EXTENTS: usize = 1024;
 
 impl Shard {
-    /// Background work has ended.
+    /// Handles the result of background work, such as a read, a sort or a merge.
     pub(crate) fn work_done(&mut self, cx: &mut ShardContext<'_>, done: Done) {
         match done {
             Done::Read {
@@ -53,7 +59,7 @@ impl Shard {
             }
             Done::Ranges { from, result } => {
                 subtract!(self.requests, 1, "requests of a shard");
-                // The read of the block reports an error that lasts.
+                // Fall back to reading the whole block. That read reports the error if it persists.
                 let result = result.inspect_err(|error| {
                     tracing::debug!(shard = self.commits.number, %error, "a block is read whole");
                 });
@@ -78,7 +84,7 @@ impl Shard {
         }
     }
 
-    /// The log reports on offloading.
+    /// Handles an offload progress report from the shard's log.
     pub(crate) fn offload_changed(&mut self, cx: &mut ShardContext<'_>, state: OffloadState) {
         if self.commits.offload.state.replace(state).is_none() {
             self.merger.request_survey();
@@ -89,7 +95,7 @@ impl Shard {
         self.merge(cx);
     }
 
-    /// The broker is stopping.
+    /// Stops sorting and merging because the broker is shutting down.
     pub(crate) fn stop_merging(&mut self, cx: &mut ShardContext<'_>) {
         self.apply_sort(&mut { usize::MAX });
         self.merger.stop(&mut self.commits);
@@ -124,7 +130,7 @@ impl Shard {
                 .max(STEP_EXTENTS_MIN);
             let mut budget = granted;
             self.apply_sort(&mut budget);
-            // One survey may find out what the next is to plan.
+            // Loop, because one index scan (survey) may determine what the next scan must plan.
             while budget > 0
                 && self
                     .merger
@@ -141,8 +147,9 @@ impl Shard {
         self.release_sessions(cx);
     }
 
-    /// The factor of a step's budget. A survey goes over the packed topics and leads to one catalog at most: at a fixed
-    /// pace, the more of them waited, the slower they would be stored.
+    /// Returns the multiplier for a merger step's budget. An index scan visits all packed topics
+    /// and starts at most one catalog job, so at a fixed pace, a larger number of waiting topics
+    /// would be stored more slowly.
     fn haste(&self) -> usize {
         if !self.commits.log.format().allows(Feature::Catalogs) {
             return 1;
@@ -150,7 +157,7 @@ impl Shard {
         (self.commits.idle().packed() / HASTE_TOPICS).clamp(1, HASTE_MAX)
     }
 
-    /// Throws away a merge that has removed entries which may be needed by now.
+    /// Discards a finished merge if it removed entries that may be needed again by now.
     fn verify_purge(&mut self, cx: &ShardContext<'_>) {
         let holds = |id: &TopicId| {
             // Without the topic in memory, its retention is not known.
@@ -166,7 +173,8 @@ impl Shard {
         }
     }
 
-    /// Releases the sessions that the log or its index has held, if there is room again.
+    /// Resumes the sessions that were throttled by a full log or index, if capacity is available
+    /// again.
     pub(super) fn release_sessions(&mut self, cx: &mut ShardContext<'_>) {
         if self.is_draining() {
             self.commits.index.lift_bound();
@@ -176,7 +184,8 @@ impl Shard {
         }
     }
 
-    /// Drops from the index what the last sort has taken, and takes in the last catalog: about `budget` extents.
+    /// Applies the last sort and the last catalog to the topics, dropping sorted items from the
+    /// in-memory index, within about `budget` units.
     pub(super) fn apply_sort(&mut self, budget: &mut usize) {
         while *budget > 0
             && let Some((id, through, sort)) = self.merger.next_unapplied()
@@ -184,7 +193,8 @@ impl Shard {
             let commits = &mut self.commits;
             let state = match self.topics.logged().get(&id).copied() {
                 Some(key) => Some(&mut self.topics[key].state),
-                // The topic may be idle, or deleted.
+                // Not a loaded topic: it may be the storage of a compacted view, unloaded, or
+                // deleted.
                 None => commits.companions.get_mut(&id),
             };
             let ledgers = state.map(|state| &mut state.change(&mut commits.checkpoint).ledgers);
@@ -200,7 +210,8 @@ impl Shard {
         }
     }
 
-    /// What a topic takes of a step's budget beside its extents. Unpacking it counts `factor` times.
+    /// Returns a topic's cost in a merger step's budget, excluding its index items. The cost of
+    /// unpacking an unloaded topic is multiplied by `factor`.
     fn cost_of(&self, id: TopicId, factor: usize) -> usize {
         let Some(idle) = self.commits.idle().get(id) else {
             let key = self.topics.logged().get(&id);
@@ -238,10 +249,12 @@ impl Shard {
         }
     }
 
-    /// Returns the number of extents that it has gone over.
+    /// Adds one topic to the index scan (survey). Returns the number of index items (extents)
+    /// visited.
     fn survey_topic(&mut self, cx: &ShardContext<'_>, survey: &mut Survey, id: TopicId) -> usize {
         if let Some(idle) = self.commits.idle().get(id) {
-            // No topic is stored while a survey is under way.
+            // The topic's state must be in memory, because no topic moves to a catalog file while a
+            // scan is running.
             let Some(state) = idle.state() else {
                 self.commits.stop_for("a survey lacks the state of a topic");
                 return 0;

@@ -1,7 +1,8 @@
 //! A shard: one log, with the topics that write to it, their clients and their timers.
 //!
-//! A shard is a value. It is built from [`ShardParts`] on any thread, attached to a core, and detached by dropping it.
-//! What it shares with the other shards of its core, it is handed as a [`ShardContext`].
+//! A shard is a self-contained value. It is built from [`ShardParts`] on any thread, attached to a
+//! core, and detached by dropping it. State that it shares with the core's other shards is passed
+//! in as a [`ShardContext`].
 
 mod admin;
 mod damage;
@@ -45,14 +46,16 @@ use crate::topic::clients::{Clients, Role};
 use crate::topic::replication::cursors;
 use crate::topic::{Topic, TopicContext};
 
-/// What the shards of a core share.
+/// The state shared by all shards of a core.
 pub(crate) struct Common {
     pub(crate) limits: CoreLimits,
     pub(crate) namespaces: Namespaces,
     pub(crate) intervals: Intervals,
-    /// Extents that surveys and sorts have gone over in this turn.
+    /// Number of index items (extents) that index scans and sorts have processed in this event loop
+    /// iteration.
     pub(crate) merge_work: usize,
-    /// Until when the idle topics that checks have loaded use up the rate for that, monotonic milliseconds.
+    /// The time until which periodic checks have used up their rate limit for loading topics, in
+    /// monotonic milliseconds.
     pub(crate) idle_loads_paid_at: u64,
     /// How long each check of a shard's backlog quotas took, milliseconds.
     pub(crate) quota_checks: Histogram,
@@ -69,9 +72,9 @@ impl Common {
     }
 }
 
-/// What a shard uses of its core while it handles an event.
+/// The parts of its core that a shard uses while it handles an event.
 pub(crate) struct ShardContext<'a> {
-    /// Settings, metadata, mail and effects.
+    /// The engine's settings, metadata, message queues and effects.
     pub(crate) engine: &'a mut Context,
     pub(crate) common: &'a mut Common,
     pub(crate) now: Now,
@@ -80,37 +83,38 @@ pub(crate) struct ShardContext<'a> {
 pub(crate) struct Shard {
     commits: CommitLog,
     merger: Box<Merger>,
-    /// The loaded topics. The records of idle ones are in the commit log.
+    /// The loaded topics. The records of unloaded topics are kept in `commits`.
     topics: Directory,
     unused: unloading::Unused,
     idle: idle::IdleState,
     loading: loading::Loading,
     clients: Clients,
     timers: Timers,
-    /// Topics to poll before the turn ends.
+    /// The topics to poll before the event loop iteration ends.
     dirty: Vec<TopicKey>,
     overdue: overdue::Overdue<TopicKey>,
     sweep: Sweep,
-    /// Deletions that wait for the metadata store, by the id in their tokens.
+    /// The topic deletions that wait for the metadata store, by the id in their request tokens.
     deletions: BTreeMap<u64, Deletion>,
     definitions: definitions::Definitions,
     /// Subscriptions whose first entry is read for the age of their backlog in metrics.
     age_reads: Vec<(TopicKey, SubscriptionKey)>,
-    /// Reads, and requests for ledger ids, that are not answered yet.
+    /// Number of pending reads and ledger id reservations.
     requests: usize,
     /// A read has failed, and the timer for the next attempt is set.
     rereading: bool,
     damage: Damage,
-    /// When the open block is sealed, if it waits for the beat of the log.
+    /// The time at which the open block is sealed, if it is waiting for the log's write interval.
     beat_at: Option<u64>,
-    /// Where it is moving. Until it has drained, it accepts nothing new.
+    /// The destination, if the shard is moving. A moving shard drains, and accepts no new work.
     leaving_for: Option<Destination>,
-    /// While it drains: until when it begins reads for requests that wait, monotonic milliseconds.
+    /// While the shard drains, the deadline for starting reads for pending requests, in monotonic
+    /// milliseconds.
     reads_until: u64,
 }
 
 impl Shard {
-    /// The topics, and what each of them needs to handle an event.
+    /// Splits the shard into its topics and the context that a topic needs to handle an event.
     #[inline]
     fn split<'a>(
         &'a mut self,
@@ -149,7 +153,8 @@ impl Shard {
             return self.command_of_unopened(cx, command);
         };
         if self.sweep.has_stale_topics() && matches!(client.role, Role::Producer(_)) {
-            // A list of clusters or a subscription that is still on its way through the shard applies to the next entry.
+            // Apply pending changes of replication clusters or scalable topic subscriptions now, so
+            // that they cover the producer's next entry.
             self.with_topic(cx, client.topic, cursors::configure);
             self.with_topic(cx, client.topic, crate::topic::segment::configure);
         }
@@ -157,15 +162,16 @@ impl Shard {
         topics[client.topic].command(&mut cx, client.role, command);
     }
 
-    /// Has a topic polled before the turn ends, unless it was deleted.
+    /// Schedules a topic to be polled before the event loop iteration ends, unless it was deleted.
     pub(crate) fn mark_dirty(&mut self, key: TopicKey) {
         if let Some(topic) = self.topics.find_mut(key) {
             topic.mark_dirty(&mut self.dirty);
         }
     }
 
-    /// Polls the topics that something has happened to. One that is marked meanwhile waits for the next call, as do
-    /// all but the first when the turn has had its [work](POLL_WORK).
+    /// Polls the topics that have pending events. A topic marked during this call waits for the
+    /// next call. Once the iteration's [work budget](POLL_WORK) is used up, only the first topic is
+    /// polled.
     pub(crate) fn poll_topics(&mut self, cx: &mut ShardContext<'_>) {
         if !self.has_dirty_topics() {
             return;
@@ -180,12 +186,13 @@ impl Shard {
             }
         }
         while is_behind && self.overdue.pop().is_some_and(|key| self.poll(cx, key)) {}
-        // Keeps the allocation.
+        // Reuse the vector's allocation.
         dirty.append(&mut self.dirty);
         self.dirty = dirty;
     }
 
-    /// Returns whether the turn has time for another topic.
+    /// Polls one topic, and returns whether the event loop iteration has budget left for another
+    /// topic.
     fn poll(&mut self, cx: &mut ShardContext<'_>, key: TopicKey) -> bool {
         self.with_topic(cx, key, Topic::poll);
         cx.engine.work += VISIT_WORK;
@@ -201,7 +208,7 @@ impl Shard {
         !self.dirty.is_empty() || !self.overdue.is_empty()
     }
 
-    /// Whether it needs another turn without any event.
+    /// Returns whether the shard needs another event loop iteration even without a new event.
     pub(crate) fn has_work(&self) -> bool {
         self.has_dirty_topics()
             || self.commits.has_committed_answers()
@@ -209,8 +216,8 @@ impl Shard {
             || (self.sweep.has_stale_topics() && self.leaving_for.is_none())
     }
 
-    /// When its next timer is due, monotonic milliseconds. Timers rest while it drains, but for
-    /// the one that the drain waits for.
+    /// Returns the shard's next timer deadline, in monotonic milliseconds. While the shard drains,
+    /// only the retry timer for metadata writes runs, because the drain waits for those writes.
     pub(crate) fn next_deadline(&self) -> Option<u64> {
         if self.leaving_for.is_some() {
             return self.definitions.retry_at();
@@ -265,7 +272,7 @@ impl Shard {
         }
     }
 
-    /// Topics, subscriptions, producers and consumers.
+    /// Returns the numbers of topics, subscriptions, producers and consumers in the shard.
     pub(crate) fn population(&self) -> [usize; 4] {
         let Clients {
             subscriptions,
@@ -287,7 +294,8 @@ impl Shard {
         self.commits.stats(self.merger.stats(&self.commits))
     }
 
-    /// Adds the accounts of all consumers, and returns the messages that they hold. An error says what does not add up.
+    /// Checks the shard's accounting, appends each consumer's permit account, and returns the
+    /// number of unacknowledged messages. An error describes an inconsistency.
     pub(crate) fn audit(
         &self,
         limits: &CoreLimits,

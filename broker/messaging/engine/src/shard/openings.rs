@@ -1,4 +1,5 @@
-//! Finding or creating the topic that a client names, and continuing openings that have waited.
+//! Finds or creates the topic that a producer or consumer names, and resumes open requests
+//! (openings) that had to wait.
 
 use vela_log::{Record, TopicId, TopicState};
 use vela_proto::ServerError;
@@ -20,7 +21,8 @@ use crate::topic::clients::{Awaited, OpenError, Opening, host, moving_error};
 use crate::topic::new_dispatcher;
 use crate::topic::segment::{self, Listing};
 
-/// The checks of a SUBSCRIBE that need no topic. It counts against the subscribe rate once, however often it waits.
+/// Runs the SUBSCRIBE checks that do not need the topic. A SUBSCRIBE counts against the subscribe
+/// rate only once, however often it is suspended.
 fn check_subscribe(
     cx: &mut ShardContext<'_>,
     client: ClientRef,
@@ -53,7 +55,8 @@ fn check_subscribe(
 }
 
 impl Shard {
-    /// Handles a command of a client that is not open.
+    /// Handles a command of a producer or consumer that is not open yet, including its open
+    /// request.
     #[inline(never)]
     pub(super) fn command_of_unopened(&mut self, cx: &mut ShardContext<'_>, command: ToTopic) {
         match command {
@@ -76,7 +79,8 @@ impl Shard {
         let check = cx.engine.metadata.check_partition(name);
         let unlisted = (check.is_unlisted() && cx.engine.cluster.is_some())
             .then(|| check.refusal(name, cx.engine.auto_creation(name).allowed));
-        // The Go client never tries a new partition again.
+        // Make the client wait for a partition that is still being created, because the Go client
+        // never retries a new partition.
         let unfinished = cx
             .engine
             .metadata
@@ -160,7 +164,8 @@ impl Shard {
         }
     }
 
-    /// Refuses an opening whose topic cannot be created, or lets it wait for the metadata.
+    /// Rejects a producer or consumer whose topic cannot be created, or suspends it until the
+    /// metadata changes.
     fn meet_obstacle(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -206,7 +211,8 @@ impl Shard {
         key
     }
 
-    /// The clients whose openings wait for the metadata of a topic, or of one of its subscriptions.
+    /// Returns the clients whose open requests are waiting for the metadata of a topic, or of one
+    /// of its subscriptions.
     pub(crate) fn awaiting_metadata(
         &self,
         topic: &TopicName,
@@ -218,14 +224,15 @@ impl Shard {
         })
     }
 
-    /// Tries such an opening again.
+    /// Retries the suspended open request of a producer or consumer.
     pub(crate) fn resume_opening(&mut self, cx: &mut ShardContext<'_>, client: ClientRef) {
         if let Some((opening, _)) = self.clients.take_opening(client) {
             self.open(cx, client, opening);
         }
     }
 
-    /// A liveness probe has ended.
+    /// Handles the result of a liveness probe: rejects the waiting client if the probed connection
+    /// is alive, and retries its open request otherwise.
     pub(crate) fn probed(&mut self, cx: &mut ShardContext<'_>, probe: u64, alive: bool) {
         let Some(client) = self.clients.probed(probe) else {
             return;
@@ -239,7 +246,8 @@ impl Shard {
         }
     }
 
-    /// The schema registry has decided about the schema of an opening.
+    /// Handles the schema registry's decision about the schema of a producer or consumer that is
+    /// being opened.
     pub(crate) fn schema_decided(
         &mut self,
         cx: &mut ShardContext<'_>,
@@ -297,7 +305,8 @@ impl Shard {
         topic: TopicName,
     ) {
         let known = self.has_topic(&topic);
-        // A topic that may exist must not be made a partitioned one.
+        // On a damaged shard, report the topic as existing, so that a topic that may exist is not
+        // auto-created as a partitioned topic.
         let exists = known || self.damage(&topic).is_some();
         let partitions = cx.engine.auto_creation(&topic).partitions.max(1);
         let full = !known && cx.common.namespaces.is_full(cx.engine, &topic, partitions);
@@ -313,7 +322,7 @@ impl Shard {
         );
     }
 
-    /// The id of a topic that is idle.
+    /// Returns the id of a topic if it exists but is unloaded (idle).
     pub(super) fn idle_id(&self, name: &TopicName) -> Option<TopicId> {
         Some(self.commits.idle().named(name.as_str())?.id())
     }
@@ -357,7 +366,8 @@ impl Shard {
         }
     }
 
-    /// Why the shard is out of service, if the start could not read its log. It must not be taken for an empty shard.
+    /// Returns an error message if the shard's log could not be read at startup. Such a shard must
+    /// not be mistaken for an empty shard.
     pub(crate) fn out_of_service(&self) -> Option<String> {
         let shard = self.commits.number;
         let text = || {
@@ -368,7 +378,8 @@ impl Shard {
         self.commits.is_damaged().then(text)
     }
 
-    /// The same, for a request about a topic that may be in that log.
+    /// Like `out_of_service`, for a request about a persistent topic that may be stored in the
+    /// damaged log.
     pub(super) fn damage(&self, name: &TopicName) -> Option<String> {
         let text = self
             .out_of_service()

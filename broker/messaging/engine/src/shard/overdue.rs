@@ -1,4 +1,5 @@
-//! The topics that a turn had no time to poll. Namespaces take turns, so that nobody waits for all topics of another tenant.
+//! The topics that an event loop iteration had no time to poll. Namespaces are served round-robin,
+//! so that no topic waits for all topics of another tenant.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -6,7 +7,8 @@ use std::hash::BuildHasher;
 
 use rustc_hash::FxBuildHasher;
 
-/// See the module. Namespaces with the same hash share their turns.
+/// A queue of topics that are overdue for polling, served round-robin by namespace. Namespaces with
+/// the same hash share one queue.
 pub(super) struct Overdue<T> {
     queues: BTreeMap<u64, VecDeque<T>>,
     turns: VecDeque<u64>,

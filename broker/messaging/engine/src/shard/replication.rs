@@ -1,5 +1,6 @@
-//! A shard's part in geo-replication: it loads the idle topics whose replicators have a backlog, so that those ask for
-//! readers. Such topics exist after a start or a take-over, and while the pump has no room for more.
+//! A shard's part in geo-replication: it loads the unloaded topics whose replicators have a
+//! backlog, so that they resume sending. Such topics exist after startup or a takeover, and while
+//! the replication sender (pump) is at capacity.
 
 use vela_log::TopicId;
 
@@ -10,7 +11,8 @@ use crate::admin::replication::Report;
 use crate::timers::Timer;
 use crate::topic::replication::reading::{self, REPEAT_MS};
 
-/// Has a pass over those topics begin at this time, unless there are none, or one is planned or running.
+/// Schedules a pass at time `at` that loads the topics with a replication backlog, unless there are
+/// none or a pass is already scheduled.
 pub(super) fn plan(shard: &mut Shard, at: u64) {
     let behind = shard.commits.idle_totals.behind();
     if !behind.is_empty() && !std::mem::replace(&mut shard.idle.loads_behind, true) {
@@ -18,7 +20,8 @@ pub(super) fn plan(shard: &mut Shard, at: u64) {
     }
 }
 
-/// Begins or continues that pass.
+/// Begins or continues loading the unloaded topics that have a replication backlog, starting at
+/// topic id `from`.
 pub(super) fn load_behind(
     shard: &mut Shard,
     cx: &mut ShardContext<'_>,
@@ -38,7 +41,7 @@ pub(super) fn load_behind(
         behind.next(),
     );
     let resumes = idle::pay_for_loads(cx, due.len());
-    // A load takes as long as some timers do.
+    // Loading a topic costs about as much time as eight timers.
     *budget = budget.saturating_sub(8 * due.len());
     for id in due {
         loading::load_for(shard, cx, id, Waiter::Replicators);
@@ -52,7 +55,8 @@ pub(super) fn load_behind(
     }
 }
 
-/// Hands a report of the pump to its topic. An idle topic keeps none.
+/// Passes a status report from the replication sender to its topic. Reports for unloaded topics are
+/// dropped.
 pub(crate) fn report(shard: &mut Shard, cx: &mut ShardContext<'_>, report: Report) {
     if let Some(key) = shard.topics.named(&report.topic) {
         shard.with_topic(cx, key, |topic, cx| reading::report(topic, cx, report));

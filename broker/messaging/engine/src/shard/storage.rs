@@ -22,23 +22,23 @@ use crate::timers::Timer;
 use crate::topic::admin::metrics::note_age;
 use crate::topic::commands::{respond, respond_failed};
 
-/// Until a block that could not be read is requested again, milliseconds.
+/// Delay before a failed block read is retried, in milliseconds.
 const REREAD_MS: u64 = 1000;
-/// How much faster a checkpoint is encoded while the disk is short of room: segments are freed only after one, and no
-/// publish waits meanwhile.
+/// The factor by which checkpoint encoding speeds up while disk space is low. Segments are freed
+/// only after a checkpoint, and no publish is waiting meanwhile.
 const SHORT_OF_ROOM_HASTE: usize = 32;
-/// Responses and runs of receipts that a shard sends at a time. One commit of a cluster can release tens of thousands, and the
-/// others follow in the next turns.
+/// Maximum number of responses and receipt batches that a shard sends at a time. One commit in a
+/// cluster can release tens of thousands; the rest follow in later event loop iterations.
 const ANSWERS_AT_ONCE: usize = 1024;
 
-/// What a shard takes of its core's budgets.
+/// A shard's usage of the resources that it shares with the core's other shards.
 #[derive(Copy, Clone, Default, Debug)]
 pub(crate) struct Load {
     /// Bytes of blocks that are not committed.
     pub(crate) log: usize,
     /// Bytes of cached blocks and entries.
     pub(crate) cache: usize,
-    /// Checkpoints that are being encoded.
+    /// Number of checkpoints being encoded.
     pub(crate) encoding: usize,
 }
 
@@ -62,7 +62,8 @@ impl Load {
     }
 }
 
-/// The lowest id of a topic or companion from `from` on.
+/// Returns the lowest id at or above `from` among the loaded topics and the hidden topics of
+/// compacted views.
 pub(super) fn first_id(
     topics: &Directory,
     companions: &BTreeMap<TopicId, Checkpointed>,
@@ -85,12 +86,12 @@ impl Shard {
         }
     }
 
-    /// Frees so many bytes of its cache.
+    /// Frees `bytes` of the shard's read cache.
     pub(crate) fn shrink_cache(&mut self, bytes: usize) {
         self.commits.log.shrink(bytes);
     }
 
-    /// Whether everything appended is committed and answered, or never will be.
+    /// Returns whether all appended records are committed and answered, or the log has failed.
     pub(crate) fn is_quiet(&self) -> bool {
         self.commits.is_quiet()
     }
@@ -101,7 +102,8 @@ impl Shard {
         log.committed() < seq && seq <= log.submitted() && !self.commits.is_stuck()
     }
 
-    /// Ends a turn: seals what it has appended, hands writes and reads to the runtime, and begins a checkpoint if due.
+    /// Ends the shard's event loop iteration: seals the appended records, hands writes and reads to
+    /// the runtime, and begins a checkpoint if one is due.
     pub(crate) fn flush(&mut self, cx: &mut ShardContext<'_>) {
         if self.commits.has_committed_answers() {
             self.answer_committed(cx);
@@ -124,7 +126,8 @@ impl Shard {
         while let Some(block) = log.next_write_within(cx.engine.sealing.window_bytes()) {
             effects.writes.push((number, block));
         }
-        // The next owner of a draining shard finds these requests in its log.
+        // A draining shard leaves its read requests queued in the log, where its next core picks
+        // them up.
         if !reads {
             return;
         }
@@ -168,7 +171,8 @@ impl Shard {
         }
     }
 
-    /// Begins the reads of stored topics, and tells the merger of packed ones.
+    /// Starts the queued reads of topic state from catalog files, and notifies the merger of newly
+    /// unloaded topics.
     #[cold]
     fn flush_idle(&mut self, cx: &mut ShardContext<'_>) {
         while let Some(next) = self.commits.next_load() {
@@ -188,12 +192,13 @@ impl Shard {
         self.commits.reserve_checkpoint(&cx.engine.account);
     }
 
-    /// The log wants a checkpoint.
+    /// Handles the log's request for a checkpoint.
     pub(crate) fn checkpoint_due(&mut self) {
         self.commits.checkpoint.request();
     }
 
-    /// Packed topics may be stored now, however quiet the shard is.
+    /// Raises the log's storage format, and schedules a merger check even on a quiet shard, because
+    /// unloaded topics may now move to catalog files.
     pub(crate) fn format_raised(&mut self, cx: &ShardContext<'_>, to: vela_log::Format) {
         if to > self.commits.log.format() {
             self.commits.log.set_format(to);
@@ -207,7 +212,8 @@ impl Shard {
         self.commits.log.ids.reserved(done);
     }
 
-    /// Blocks up to `upto` are committed; those up to `synced` survive a loss of power.
+    /// Handles the commit of the blocks up to `upto`. The blocks up to `synced` would survive a
+    /// power loss.
     pub(crate) fn committed(&mut self, cx: &mut ShardContext<'_>, upto: u64, synced: u64) {
         self.commits.commit(upto, synced);
         self.commits.write_times.note(upto, cx.now.ms);
@@ -220,7 +226,8 @@ impl Shard {
         }
     }
 
-    /// Carries out a part of what has waited for the committed blocks. The next turns do the rest.
+    /// Runs a bounded batch of the actions that waited for the committed blocks. Later event loop
+    /// iterations run the rest.
     fn answer_committed(&mut self, cx: &mut ShardContext<'_>) {
         for _ in 0..ANSWERS_AT_ONCE {
             let Some(pending) = self.commits.next_committed() else {
@@ -237,7 +244,8 @@ impl Shard {
         }
     }
 
-    /// Carries out what has waited for a commit. Its topic may have been deleted meanwhile.
+    /// Runs an action that was waiting for a commit. Its topic may have been deleted in the
+    /// meantime.
     fn complete(&mut self, shard_cx: &mut ShardContext<'_>, pending: Pending) {
         let (topics, mut cx) = self.split(shard_cx);
         match pending {
@@ -286,8 +294,8 @@ impl Shard {
         }
     }
 
-    /// A write has failed. A full disk or a lack of open files heals by itself. Any other error stops the shard, and
-    /// whatever waits for its log is refused.
+    /// Handles a failed log write. A full disk or a lack of file descriptors is transient. Any
+    /// other error stops the shard, and fails all requests waiting for its log.
     pub(crate) fn write_failed(&mut self, cx: &mut ShardContext<'_>, error: WalError) {
         cx.engine.counters.log_write_errors += 1;
         self.wake_compaction(cx);
@@ -295,7 +303,8 @@ impl Shard {
             self.answer_committed(cx);
         }
         if let Some(drained) = self.commits.fail(error) {
-            // SENDs before openings: a client whose PRODUCER is refused may use the id again at once.
+            // Fail SENDs before open requests, because a client whose PRODUCER is rejected may
+            // reuse the producer id immediately.
             let is_send = |pending: &Pending| {
                 matches!(pending, Pending::Receipts { .. } | Pending::Refused { .. })
             };
@@ -306,7 +315,8 @@ impl Shard {
             for session in drained.held {
                 cx.engine.release(session, Reason::PendingBytes);
             }
-            // A truncation waits among them for its last entry.
+            // Wake the topics that wait for reads, because a truncation may be among them, waiting
+            // for its last entry.
             self.wake_readers();
         }
         self.cancel_drain(cx);
@@ -375,9 +385,11 @@ impl Shard {
             .note(cx, &mut self.commits, &mut self.timers, place, error);
     }
 
-    /// Has all readers try again later: a request at once would fail at once.
+    /// Schedules all waiting readers to retry after a delay, because an immediate retry would fail
+    /// again.
     pub(super) fn read_failed(&mut self, cx: &mut ShardContext<'_>, error: &WalError) {
-        // The bucket's thread reports those, and they say nothing about the disk.
+        // Object store errors are reported by the object store's own thread, and say nothing about
+        // the local disk.
         let is_disk = !matches!(error, WalError::Bucket(_));
         cx.engine.counters.log_read_errors += u64::from(is_disk);
         if !std::mem::replace(&mut self.rereading, true) {
@@ -388,15 +400,17 @@ impl Shard {
         }
     }
 
-    /// Has the topics polled whose reads have ended.
+    /// Schedules polling of the topics whose reads have completed.
     pub(super) fn wake_served(&mut self) {
         for id in self.commits.log.take_woken() {
             let Some(key) = self.topics.logged().get(&id).copied() else {
-                // A compacted view does not know its topic.
+                // The read may be for a compacted view, which does not know its topic, so wake all
+                // waiting topics.
                 self.wake_readers();
                 continue;
             };
-            // At once: the cache may evict the entries before the turn ends.
+            // Read the backlog ages immediately, because the cache may evict the entries before the
+            // event loop iteration ends.
             let (topic, commits) = (&mut self.topics[key], &mut self.commits);
             let mut used = Vec::new();
             self.age_reads
@@ -404,20 +418,23 @@ impl Shard {
             if commits.readers.remove(&key) {
                 self.mark_dirty(key);
             } else {
-                // Otherwise scrapes would fill the cache with pieces that no consumer wants.
+                // Evict the entries again, or metrics scrapes would fill the cache with data that
+                // no consumer needs.
                 (used.into_iter()).for_each(|at| commits.log.forget_piece(id, at));
             }
         }
     }
 
-    /// Has the topics polled that wait for a block.
+    /// Schedules polling of all topics that are waiting for a read.
     pub(super) fn wake_readers(&mut self) {
         for topic in std::mem::take(&mut self.commits.readers) {
             self.mark_dirty(topic);
         }
     }
 
-    /// Continues a checkpoint with its share of the core's rate, and hands it out when it can be written.
+    /// Continues encoding a checkpoint with the shard's share of the core's encoding rate, and
+    /// submits it for writing when ready. `encoding` is the number of checkpoints that share the
+    /// rate.
     pub(crate) fn advance_checkpoint(&mut self, cx: &mut ShardContext<'_>, encoding: usize) {
         if self.commits.checkpoint.is_idle() || self.is_draining() {
             return;
@@ -437,7 +454,8 @@ impl Shard {
         self.commits.reserve_checkpoint(&cx.engine.account);
     }
 
-    /// Makes a whole checkpoint, if the log is quiet: the last act of a clean stop.
+    /// Encodes a complete checkpoint in one step, as the last action of a graceful shutdown. Does
+    /// nothing if the log has failed or a checkpoint is already encoded.
     pub(crate) fn checkpoint_now(&mut self, cx: &mut ShardContext<'_>) {
         self.apply_sort(&mut { usize::MAX });
         let checkpoint = &self.commits.checkpoint;
@@ -503,7 +521,7 @@ impl Shard {
         self.commits.reserve_checkpoint(&cx.engine.account);
     }
 
-    /// The room on the disk for the log has changed.
+    /// Handles a change in the disk space available to the log.
     pub(crate) fn set_space(&mut self, cx: &mut ShardContext<'_>, space: Space) {
         self.commits.space = space;
         if self.note_full_disk(cx) {
@@ -513,7 +531,8 @@ impl Shard {
         self.merge(cx);
     }
 
-    /// Tells the other shards whether this one is short of room, and asks them. True if the disk has become full.
+    /// Publishes whether this shard is short of disk space, and checks the other shards. Returns
+    /// `true` if the disk has just become full.
     pub(super) fn note_full_disk(&mut self, cx: &ShardContext<'_>) -> bool {
         let (routing, commits) = (&cx.engine.routing, &mut self.commits);
         routing.set_short_of_room(commits.number, commits.is_short_of_room());

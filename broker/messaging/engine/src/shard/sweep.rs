@@ -1,4 +1,5 @@
-//! Work on many topics, a bounded part in each turn: periodic checks, and applying changed policies.
+//! Incremental work on many topics, a bounded part per event loop iteration: periodic checks, and
+//! applying changed policies.
 
 use std::collections::BTreeMap;
 
@@ -11,16 +12,17 @@ use crate::name::{Domain, SEGMENT_SCHEME};
 use crate::timers::{Check, Timer};
 use crate::topic::lifetime::{self, Fate};
 
-/// Ranges of names that may wait for their policies in one shard. Beyond that, all its topics get theirs anew.
+/// Maximum number of topic name ranges with pending policy changes per shard. Beyond that, policies
+/// are reapplied to all topics of the shard.
 const MAX_STALE_RANGES: usize = 1024;
-/// Subscriptions that cost a check as much time as a topic.
+/// Number of subscriptions that take as long to check as one topic.
 const SUBSCRIPTIONS_PER_UNIT: usize = 8;
 
 /// The milliseconds between two passes of each check that some setting or policy needs.
 #[derive(Clone, Default, Eq, PartialEq, Debug)]
 pub(crate) struct Intervals {
     by_check: BTreeMap<Check, u64>,
-    /// Without any quota, its check visits no topic.
+    /// Whether any backlog quota is configured. If not, the quota check visits no topic.
     has_quotas: bool,
 }
 
@@ -42,7 +44,7 @@ impl Intervals {
     }
 }
 
-/// The topics that a change of policy concerns: ranges of full names, each without its end.
+/// The topics affected by a policy change, as half-open ranges of full topic names.
 #[derive(Clone, Debug)]
 pub(crate) struct Scope(Vec<(String, String)>);
 
@@ -82,10 +84,10 @@ impl Scope {
     }
 }
 
-/// One pass of a check over the shard's topics, running or planned.
+/// A running or scheduled pass of a periodic check over the shard's loaded topics.
 #[derive(Default, Debug)]
 struct Pass {
-    /// The deadline of its timer.
+    /// The deadline of the pass's timer, in monotonic milliseconds.
     at: u64,
     /// The slot of the next topic.
     slot: usize,
@@ -95,17 +97,17 @@ struct Pass {
 #[derive(Default, Debug)]
 pub(super) struct Sweep {
     passes: BTreeMap<Check, Pass>,
-    /// The ranges of names whose policies have changed, by their ends.
+    /// The topic name ranges whose policies have changed, keyed by the end of each range.
     stale: BTreeMap<String, StaleRange>,
 }
 
-/// A range of names that is getting its policies anew.
+/// A range of topic names to which changed policies are being applied.
 #[derive(Debug)]
 struct StaleRange {
-    /// The name at which it continues.
+    /// The topic name at which applying the policies continues.
     next: String,
-    /// Where it begins again afterwards, because it has changed again meanwhile. Starting over at once would starve
-    /// the last topics while changes keep coming.
+    /// The name at which to start over after finishing, because the policies changed again
+    /// meanwhile. Restarting immediately would starve the last topics while changes keep arriving.
     again: Option<String>,
 }
 
@@ -163,7 +165,7 @@ impl Shard {
         self.sweep.passes.insert(check, Pass { at, ..pass });
     }
 
-    /// Has a check begin now, before its time.
+    /// Starts a periodic check now, ahead of its schedule.
     pub(crate) fn check_now(&mut self, cx: &ShardContext<'_>, check: Check) {
         self.timers.set(cx.now.ms, Timer::Sweep(check));
         idle::plan(self, check, Some(cx.now.ms));
@@ -179,7 +181,8 @@ impl Shard {
         }
     }
 
-    /// Begins or continues the pass of a check. Each topic takes one from `budget`, or more by its subscriptions.
+    /// Begins or continues a periodic check's pass over the loaded topics. Each topic costs one
+    /// unit of `budget`, plus more for its subscriptions.
     pub(super) fn sweep(&mut self, cx: &mut ShardContext<'_>, check: Check, budget: &mut usize) {
         let mut pass = self.take_pass(check).unwrap_or_default();
         if check == Check::Retention && self.note_full_disk(cx) {
@@ -203,7 +206,8 @@ impl Shard {
                 .record(cx.now.ms.saturating_sub(began_ms));
         }
         if check == Check::Retention && self.commits.disk.is_full() {
-            // A shard that writes nothing would not look for entries to purge.
+            // Schedule a merger check, because a shard without writes would otherwise never look
+            // for entries to purge.
             self.merger.plan_check(&cx.engine.settings, cx.now);
         }
         if let Some(at) = self.next_pass_at(cx, check) {
@@ -233,7 +237,8 @@ impl Shard {
         self.invalidate(scope);
     }
 
-    /// Has the policies applied to the loaded topics in `scope`. Idle ones get them when they are loaded.
+    /// Schedules reapplying policies to the loaded topics in `scope`. Unloaded topics get their
+    /// policies when they are loaded.
     pub(crate) fn invalidate(&mut self, scope: &Scope) {
         if !self.is_concerned(scope) {
             return;
@@ -253,7 +258,8 @@ impl Shard {
         }
     }
 
-    /// Loads the heavy topics that wait, and applies changed policies. Each topic and each subscription takes one from `budget`.
+    /// Loads the queued large topics, and applies changed policies. Each topic and each
+    /// subscription costs one unit of `budget`.
     pub(crate) fn apply_policies(&mut self, cx: &mut ShardContext<'_>, budget: &mut usize) {
         if self.loading.has_work() {
             loading::unpack_heavy(self, cx, budget);

@@ -1,8 +1,10 @@
-//! Which topics leave memory, and when: those without clients, the longest unused first.
+//! Decides which topics are unloaded from memory, and when: topics without clients, least recently
+//! used first.
 //!
-//! A shard keeps as many as fit into its share of the memory. Beyond that a topic goes after [`UNUSED_MS`], and beyond
-//! twice that at once. While memory is tight only a few stay, and none with large bitmaps. A turn unloads more topics than
-//! clients can open in one.
+//! A shard keeps as many unused topics as fit into its share of the memory. Beyond that share, a
+//! topic is unloaded after [`UNUSED_MS`], and beyond twice the share immediately. While memory is
+//! tight, only a few topics stay, and none with large bitmaps. One event loop iteration can unload
+//! more topics than clients can open in an iteration.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,39 +26,45 @@ use crate::topic::{Topic, compaction};
 
 /// Bytes of topics without clients that a broker keeps loaded however short memory is.
 const ALWAYS_KEPT: usize = 2 << 20;
-/// They may take one part in so many of the account's working size while memory is roomy.
+/// While memory is plentiful, unused topics may use the memory working size divided by this number.
 const KEPT_PARTS: u64 = 8;
-/// How long a topic beyond that stays after its last use, milliseconds.
+/// How long an unused topic stays loaded after its last use when the shard exceeds its memory
+/// share, in milliseconds.
 const UNUSED_MS: u64 = 60_000;
-/// Between two looks at the memory, and at a topic that was busy, milliseconds.
+/// Interval between checks of the memory level, and between attempts to unload a busy topic, in
+/// milliseconds.
 const REVIEW_MS: u64 = 1000;
-/// The same right after its use, when it mostly waits for a commit.
+/// Delay before retrying to unload a topic right after its use, when it is usually just waiting for
+/// a commit, in milliseconds.
 const COMMIT_MS: u64 = 25;
-/// Until a topic that was too large for a record is tried again, milliseconds.
+/// Delay before retrying to unload a topic that was too large to pack, in milliseconds.
 const TOO_LARGE_MS: u64 = 60_000;
-/// Bytes of a record that cost as much time as a subscription.
+/// Number of bytes of a topic's packed record that take as long to process as one subscription.
 pub(super) const UNIT_BYTES: usize = 1024;
 
 /// The persistent topics of a shard that had no clients when they were last seen.
 #[derive(Default)]
 pub(super) struct Unused {
-    /// Their weights in bytes, by their last use or by when they are looked at again; monotonic milliseconds.
+    /// The size in bytes of each unused topic, ordered by its last use or next unload attempt
+    /// (monotonic milliseconds).
     queue: BTreeMap<(u64, TopicKey), usize>,
-    /// The sum of those weights.
+    /// Total size of the queued topics, in bytes.
     bytes: usize,
-    /// The last turn has left topics that were due.
+    /// Whether the last event loop iteration ran out of budget before unloading all due topics.
     is_behind: bool,
-    /// Those of them that have large bitmaps.
+    /// The queued topics that have large bitmaps.
     large: BTreeSet<(u64, TopicKey)>,
-    /// When the queue is looked at next.
+    /// The time of the next check of the unload queue.
     pub(super) review_at: Option<u64>,
     pub(super) featured: Featured,
-    /// When idle topics are next compared with the featured ones.
+    /// The next time that unloaded topics are checked for a backlog large enough to keep them
+    /// loaded.
     featured_at: u64,
 }
 
 impl Unused {
-    /// Gives a topic its place in the queue, or none.
+    /// Queues a topic for unloading with timestamp `at`, or removes it from the queue if `at` is
+    /// `None`.
     pub(super) fn place(&mut self, topic: &mut Topic, at: Option<u64>) {
         self.place_with(topic, at, loaded_bytes);
     }
@@ -76,19 +84,22 @@ impl Unused {
                 self.large.insert((at, topic.key));
             }
         }
-        // A client that comes may need the memory of the others.
+        // Check the queue now, because a newly connected client may need the memory of the unused
+        // topics.
         if !self.queue.is_empty() {
             self.review_at = Some(0);
         }
     }
 
-    /// Whether topics pile up because they are busy. A few heavy ones may be busy for good.
+    /// Returns whether unused topics are piling up because they are too busy to unload. A few large
+    /// topics may stay busy indefinitely, so they alone do not count.
     pub(super) fn is_crowded(&self, cx: &Context) -> bool {
         self.queue.len() > STEP_LOADS
             && self.bytes > kept(cx).saturating_mul(2).saturating_add(least(cx))
     }
 
-    /// Whether the next turn frees memory that is needed.
+    /// Returns whether memory is tight and the next event loop iteration will free some by
+    /// unloading topics.
     pub(super) fn is_making_room(&self, cx: &Context) -> bool {
         self.is_behind && cx.account.level() > Level::Roomy
     }
@@ -97,7 +108,8 @@ impl Unused {
     fn due(&self, cx: &Context, now_ms: u64) -> Option<TopicKey> {
         let (kept, is_roomy) = (kept(cx), cx.account.level() == Level::Roomy);
         let is_short = cx.account.needed() >= cx.account.tight_mark();
-        // One topic may outweigh its shard's share, and is not to be loaded anew for each request.
+        // A single topic may exceed its shard's whole share, and must not be reloaded for each
+        // request.
         let is_last = self.queue.len() == 1 && kept > 0;
         let stays_ms = match () {
             () if is_roomy && (is_last || self.bytes / 2 < kept) => UNUSED_MS,
@@ -106,7 +118,8 @@ impl Unused {
         };
         let first = self.queue.keys().next();
         let first = first.filter(|(at, _)| self.bytes > kept && at + stays_ms <= now_ms);
-        // Storing and loading large bitmaps is dear, so a client that comes right back still finds them.
+        // Storing and loading large bitmaps is expensive, so keep such topics briefly in case a
+        // client reconnects.
         let stays_ms = if is_short { REVIEW_MS } else { UNUSED_MS };
         let large = self
             .large
@@ -130,7 +143,8 @@ fn kept(cx: &Context) -> usize {
     }
 }
 
-/// A client has come or gone, or a request has named the topic. It may have been deleted since.
+/// Records a use of a topic: a client connected or disconnected, or a request named it. The topic
+/// may have been deleted since.
 pub(super) fn note_use(shard: &mut Shard, key: TopicKey, now_ms: u64) {
     if let Some(topic) = shard.topics.find_mut(key) {
         (topic.residence.used_ms, topic.residence.checked) = (Some(now_ms), Checked::default());
@@ -139,7 +153,8 @@ pub(super) fn note_use(shard: &mut Shard, key: TopicKey, now_ms: u64) {
     }
 }
 
-/// Ends a turn. Each topic and each subscription that is looked at takes one from `budget`.
+/// Unloads the topics that are due, at the end of an event loop iteration. Each topic and
+/// subscription examined costs one unit of `budget`.
 #[inline]
 pub(crate) fn unload_unused(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
     if !shard.clients.left.is_empty() || shard.unused.review_at.is_some_and(|at| at <= cx.now.ms) {
@@ -151,7 +166,8 @@ pub(crate) fn unload_unused(shard: &mut Shard, cx: &mut ShardContext<'_>, budget
 fn review(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
     let now = cx.now.ms;
     shard.idle.attached.get_or_insert(residence::seconds(now));
-    // Weighing a topic visits all its subscriptions, whose consumers may have left together.
+    // Deduplicate the topics: computing a topic's size visits all its subscriptions, and many
+    // consumers may have left together.
     for key in BTreeSet::from_iter(std::mem::take(&mut shard.clients.left)) {
         note_use(shard, key, now);
     }
@@ -169,7 +185,8 @@ fn review(shard: &mut Shard, cx: &mut ShardContext<'_>, budget: &mut usize) {
         unload(shard, cx, key, budget);
     }
     shard.unused.is_behind = false;
-    // Nothing announces that memory has become tight. All shards of a core look in the same turn.
+    // Poll the memory level, because no event signals that memory has become tight. All shards of a
+    // core poll at the same time.
     let has_more = shard.unused.bytes > kept(cx.engine).min(least(cx.engine))
         || !shard.unused.large.is_empty();
     let first = shard
@@ -212,7 +229,8 @@ fn unload(shard: &mut Shard, cx: &mut ShardContext<'_>, key: TopicKey, budget: &
         LOAD_COPIES * bitmap_bytes(&topic.state) as u64 <= context.engine.account.headroom();
     if !can_return || !context.commits.pack(&mut topic.state, since) {
         *budget = 0;
-        // With its whole weight it would drive out all others.
+        // Requeue the topic with a nominal size, because its real size would force all other topics
+        // to be unloaded.
         let later = Some(now.ms + TOO_LARGE_MS);
         return (shard.unused).place_with(&mut shard.topics[key], later, |_| TOPIC_BYTES);
     }

@@ -1,4 +1,5 @@
-//! The watchers of one core: what they watch, and each tenant's share of their bounds.
+//! The topic list watchers of one core: the namespaces that they watch, and each tenant's share of
+//! the watcher limits.
 
 use vela_limiter::{Account, FixedShares, Kind};
 use vela_proto::ServerError;
@@ -12,11 +13,11 @@ use crate::cost;
 pub(crate) struct WatchIndex {
     pub(crate) by_namespace: Followers,
     count: FixedShares<MAX_ALL_WATCHERS>,
-    /// The names that they track plus their unsent changes.
+    /// Number of topic names that the watchers track, plus their unsent changes.
     names: FixedShares<MAX_NAMES>,
-    /// Bytes of their patterns.
+    /// Total memory of the watchers' compiled patterns, in bytes.
     patterns: FixedShares<MAX_ALL_PATTERNS>,
-    /// Sessions with changes to send before the turn ends.
+    /// Sessions with changes to send before the event loop iteration ends.
     pub(crate) dirty: Vec<SessionRef>,
 }
 
@@ -63,7 +64,7 @@ impl WatchIndex {
         Ok(watcher)
     }
 
-    /// Changes a watcher, and counts its names anew.
+    /// Applies `change` to a watcher, and updates the accounting of its tracked names.
     pub(crate) fn change<R>(
         &mut self,
         watcher: &mut Watcher,

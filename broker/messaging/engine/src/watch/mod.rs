@@ -16,35 +16,37 @@ pub(crate) use self::watchers::Watcher;
 use super::client::SessionRef;
 pub use super::name::is_system_topic;
 
-/// Names that a core adds to a list at a time. The next page is asked for when these are filtered.
+/// Maximum number of topic names that a core returns per page of a listing. The next page is
+/// requested once these are filtered.
 const PAGE_NAMES: usize = 4096;
-/// Bytes of names after which such a page ends.
+/// Total size of topic names, in bytes, after which a listing page ends.
 const PAGE_BYTES: usize = 256 << 10;
-/// Watchers of one connection; more are refused.
+/// Maximum number of topic list watchers per connection.
 pub(crate) const MAX_WATCHERS: usize = 256;
-/// Watchers of one core; more are refused.
+/// Maximum number of topic list watchers per core.
 pub(crate) const MAX_ALL_WATCHERS: usize = 8192;
-/// Names that all watchers of one core track together. Beyond this a new watcher is refused, and one that grows loses
-/// its connection, so that its client starts over.
+/// Maximum number of topic names tracked by all watchers of one core. Beyond this, new watchers are
+/// rejected, and a watcher that grows loses its connection so that its client starts over.
 pub(crate) const MAX_NAMES: usize = 4_000_000;
 
-/// Bytes of the patterns of the watchers of one connection; more are refused.
+/// Maximum memory of the compiled patterns of one connection's watchers, in bytes.
 pub(crate) const MAX_PATTERNS: usize = 8 << 20;
-/// Bytes of the patterns of all watchers of one core; more are refused.
+/// Maximum memory of the compiled patterns of all watchers on one core, in bytes.
 pub(crate) const MAX_ALL_PATTERNS: usize = 64 << 20;
 
-/// The sessions of this core that follow a name, each with the id that its client chose.
+/// The sessions on this core that watch each topic or namespace name, with the watch ids that their
+/// clients chose.
 #[derive(Debug, Default)]
 pub(crate) struct Followers(BTreeMap<String, BTreeSet<(SessionRef, u64)>>);
 
 impl Followers {
-    /// True if the follower is new.
+    /// Registers a session's watch of `name`. Returns `true` if the watch is new.
     pub(crate) fn add(&mut self, name: &str, session: SessionRef, id: u64) -> bool {
         let followers = self.0.entry(name.to_owned()).or_default();
         followers.insert((session, id))
     }
 
-    /// True if the follower was known.
+    /// Removes a session's watch of `name`. Returns `true` if the watch existed.
     pub(crate) fn remove(&mut self, name: &str, session: SessionRef, id: u64) -> bool {
         let followers = self.0.get_mut(name);
         let known = followers.is_some_and(|followers| followers.remove(&(session, id)));
@@ -63,7 +65,8 @@ impl Followers {
     }
 }
 
-/// Whether a page of so many names and bytes is full, so that another may follow.
+/// Returns whether a listing page with this many names and bytes is full, so that another page may
+/// follow.
 pub(crate) fn is_full_page(names: usize, bytes: usize) -> bool {
     names >= PAGE_NAMES || bytes >= PAGE_BYTES
 }
@@ -90,7 +93,7 @@ mod tests {
         topics_hash(names.iter())
     }
 
-    /// Values that Apache Pulsar 5.0.1 gave.
+    /// The expected hashes were produced by Apache Pulsar 5.0.1.
     #[test]
     fn lists_have_the_hashes_that_clients_know() {
         assert_eq!(hash(&[]), "00000000");

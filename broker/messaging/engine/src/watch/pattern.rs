@@ -5,17 +5,20 @@ use vela_proto::ServerError;
 use super::java::{self, STEP};
 use crate::name::base_of;
 
-/// Size classes of automata, in bytes. A pattern counts as the smallest that it fits in, and is
-/// matched by backtracking beyond the largest.
+/// Size classes for compiled regex automata, in bytes. A pattern is charged for the smallest class
+/// that it fits in. A larger pattern is matched by backtracking.
 const SIZES: [usize; 4] = [16 << 10, 32 << 10, 64 << 10, 256 << 10];
-/// Steps of backtracking for one name. Beyond them the client has to apply the pattern.
+/// Maximum number of backtracking steps for one topic name. Beyond this, the client must apply the
+/// pattern itself.
 const MAX_STEPS: usize = 2048;
-/// `fancy-regex` limits only how often a match fails and goes back, and nested look-aheads can run
-/// for hours without that. This expression fails once and then matches, so each step counts.
+/// An expression that makes each matcher step count as a backtrack, by failing once and then
+/// matching. `fancy-regex` limits only the number of backtracks, and nested look-aheads can run for
+/// hours without any.
 const COUNTED_STEP: &str = "(?:(*FAIL)|)";
-/// What a step may leave on the stacks of the matcher, which keeps their memory, in bytes.
+/// Bytes that one step may leave on the matcher's stacks, whose memory the matcher retains.
 const STACK_BYTES: usize = 96;
-/// The instructions from one step to the next, without the ranges of a class, in bytes.
+/// Size of the compiled instructions for one matcher step in bytes, excluding the ranges of
+/// character classes.
 const PROGRAM_BYTES: usize = 1024;
 
 /// A pattern of topic names. It must match the whole name, without the domain and without `-partition-N`.
@@ -27,24 +30,25 @@ pub struct TopicPattern {
 
 #[derive(Debug, Clone)]
 enum NameMatcher {
-    /// It takes linear time.
+    /// A finite automaton, which matches in linear time.
     Automaton(regex::Regex),
-    /// For look-around, back-references and atomic matching.
+    /// A backtracking matcher, for patterns with look-around, back-references or atomic groups.
     Backtracking(Box<fancy_regex::Regex>),
 }
 
-/// Why this broker cannot apply a pattern. The client can, unless it is invalid.
+/// The reason why this broker cannot apply a topic pattern. The client can still apply the pattern,
+/// unless it is invalid.
 #[derive(Debug, Copy, Clone, Eq, PartialEq, thiserror::Error)]
 pub enum PatternError {
-    /// Java refuses it too, for this reason.
+    /// The pattern is invalid in Java too. Holds the reason.
     #[error("Invalid topics pattern: {0}")]
     Invalid(&'static str),
-    /// It has this construct.
+    /// The pattern uses the named construct, which the broker does not support.
     #[error(
         "This broker does not apply topics patterns with {0}. Rewrite the pattern, or poll the list of topics"
     )]
     Unsupported(&'static str),
-    /// A name takes too long.
+    /// Matching a topic name needs too many backtracking steps.
     #[error(
         "The topics pattern takes more than {MAX_STEPS} steps for the name of a topic. Simplify it, or poll the list of topics"
     )]
@@ -52,7 +56,8 @@ pub enum PatternError {
 }
 
 impl PatternError {
-    /// The code with which a watcher is refused. That of an invalid pattern is Pulsar's.
+    /// Returns the error code for rejecting a watcher. The code for an invalid pattern is the same
+    /// as in Pulsar.
     pub(crate) fn code(self) -> ServerError {
         match self {
             Self::Invalid(_) => ServerError::InvalidTopicName,
@@ -65,13 +70,14 @@ impl TopicPattern {
     /// Compiles an expression of `java.util.regex`, with or without the prefix `persistent://`.
     ///
     /// # Errors
-    /// It is invalid or unsupported.
+    /// The pattern is invalid or unsupported.
     pub fn parse(text: &str) -> Result<TopicPattern, PatternError> {
         let translation = java::translate(&without_domain(text))?;
         Self::automaton(&translation).map_or_else(|| Self::backtracking(&translation), Ok)
     }
 
-    /// `None` if the pattern is too large for one, or needs backtracking.
+    /// Compiles the pattern into a linear-time automaton. Returns `None` if the pattern is too
+    /// large, or needs backtracking.
     fn automaton(translation: &str) -> Option<Self> {
         let mut builder = regex::RegexBuilder::new(&translation.replace(STEP, ""));
         for size in SIZES {
@@ -113,8 +119,9 @@ impl TopicPattern {
         self.bytes
     }
 
-    /// The cost of matching a name, in bytes matched against a pattern of the smallest size: in the worst case each
-    /// byte meets every state. Backtracking counts with all the steps that it may take.
+    /// Returns the cost of matching `name`, in equivalent bytes matched against a pattern of the
+    /// smallest size class. In the worst case each byte visits every state. Backtracking is charged
+    /// for the maximum number of steps.
     pub fn cost(&self, name: &str) -> usize {
         let [smallest, ..] = SIZES;
         match self.matcher {

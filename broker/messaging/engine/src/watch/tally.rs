@@ -2,7 +2,8 @@
 
 use crate::murmur::murmur3;
 
-/// The number of some names, and the sum of their hashes. It does not depend on their order, or on where they are.
+/// The count and the hash sum of a set of topic names. The value is independent of the names'
+/// order, and of how they are spread over cores and brokers.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub struct Tally {
     /// The number of names.
@@ -12,13 +13,13 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// The tally of one name.
+    /// Returns the count and hash sum of a single topic name.
     pub fn of(name: &str) -> Tally {
         let sum = murmur3(name.as_bytes());
         Tally { count: 1, sum }
     }
 
-    /// The tally of both sets together.
+    /// Combines the counts and hash sums of two disjoint sets of names.
     #[must_use]
     pub fn plus(self, other: Tally) -> Tally {
         Tally {

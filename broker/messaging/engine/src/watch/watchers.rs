@@ -8,10 +8,12 @@ use vela_limiter::Charge;
 use super::{PatternError, TopicPattern, topics_hash};
 use crate::name::base_of;
 
-/// Bytes of names in one update. A larger change is split.
+/// Maximum size of the topic names in one update, in bytes. Larger changes are split into several
+/// updates.
 const UPDATE_BYTES: usize = 1 << 20;
-/// After an update a watcher pauses a millisecond for this many names, counted over all watchers of the core. The hash
-/// covers the whole list, and long lists that change often must not use up the core's time.
+/// After an update, a watcher pauses for one millisecond per this many names, multiplied by the
+/// number of watchers on the core. Each update hashes the whole list, so long lists that change
+/// often could otherwise monopolize the core.
 const NAMES_PER_MS: usize = 500;
 
 /// The content of a WATCH_TOPIC_UPDATE.
@@ -22,12 +24,13 @@ pub(crate) struct Update {
     pub(crate) hash: String,
 }
 
-/// WATCH_TOPIC_LIST of a session.
+/// A topic list watcher, created by a session's WATCH_TOPIC_LIST command.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     pub(crate) namespace: String,
     pattern: TopicPattern,
-    /// The last name that was tried, and whether it has matched. Its partitions are likely to follow.
+    /// The last topic name tested against the pattern, and the result. This is cached because the
+    /// topic's other partitions are likely to follow.
     last_tried: Option<(Arc<str>, bool)>,
     names: BTreeSet<Arc<str>>,
     /// Changes that the client has not been sent: true = created.
@@ -36,9 +39,9 @@ pub(crate) struct Watcher {
     early: Option<Vec<(Arc<str>, bool)>>,
     /// No update before this time, monotonic milliseconds.
     rests_until: u64,
-    /// The names of the initial list, and their mean length.
+    /// The number of names in the initial list, and their mean length.
     initial: (usize, usize),
-    /// Its pattern and names, charged to the tenant of its namespace.
+    /// The memory of the watcher's pattern and names, charged to the tenant of its namespace.
     pub(super) charge: Charge,
 }
 
@@ -61,18 +64,19 @@ impl Watcher {
         &self.pattern
     }
 
-    /// The names in the watcher's memory, duplicates included.
+    /// Returns the number of topic names that the watcher holds in memory, including duplicates.
     pub(crate) fn weight(&self) -> usize {
         self.names.len() + self.unsent.len() + self.early.as_ref().map_or(0, Vec::len)
     }
 
-    /// About the bytes of the names that are its own copies. It shares those of later topics with other watchers.
+    /// Returns the approximate bytes of the topic names that the watcher owns. Names of topics
+    /// created later are shared with other watchers.
     pub(super) fn own_text(&self) -> usize {
         self.initial.0.min(self.names.len()) * self.initial.1
     }
 
-    /// A topic of the namespace was created or deleted. True if there are changes to send. After an
-    /// error the watcher's names may be incomplete.
+    /// Records that a topic of the namespace was created or deleted. Returns `true` if there are
+    /// changes to send. After an error, the watcher's list may be incomplete.
     pub(crate) fn changed(&mut self, name: &Arc<str>, created: bool) -> Result<bool, PatternError> {
         let matches = match &self.last_tried {
             Some((last, matches)) if base_of(last) == base_of(name) => *matches,
@@ -111,7 +115,8 @@ impl Watcher {
         }
     }
 
-    /// All names and their hash. This replaces the unsent changes.
+    /// Returns all matching topic names and their hash, and discards the unsent changes that this
+    /// snapshot covers.
     pub(crate) fn snapshot(&mut self) -> (Vec<String>, String) {
         self.unsent.clear();
         let names = self.names.iter().map(|name| name.to_string()).collect();
@@ -123,8 +128,9 @@ impl Watcher {
         (!self.unsent.is_empty()).then_some(self.rests_until)
     }
 
-    /// The next update, of about 1 MiB at most. The pause after it grows with `watchers`, the number on this core, so
-    /// that all together take no more of the core's time than one.
+    /// Takes the next update, of at most about 1 MiB. The pause after it grows with `watchers`, the
+    /// number of watchers on this core, so that all of them together use no more CPU time than a
+    /// single watcher.
     pub(crate) fn take_update(&mut self, now_ms: u64, watchers: usize) -> Option<Update> {
         if self.unsent.is_empty() || self.rests_until > now_ms {
             return None;
@@ -245,7 +251,8 @@ mod tests {
         assert_eq!(watcher.due(), None);
     }
 
-    /// 256 watchers of one long list would hash it 256 times as often as one.
+    /// Without the shared pause, 256 watchers of one long list would hash it 256 times as often as
+    /// a single watcher.
     #[test]
     fn watchers_rest_for_each_other() {
         let mut watcher = watcher(&[]);

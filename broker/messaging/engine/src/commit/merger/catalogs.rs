@@ -1,6 +1,8 @@
-//! When packed topics are sorted early and stored, and what follows when a catalog is written.
+//! Decides when the state of unloaded topics moves from memory to a catalog file, sorts their
+//! entries early for that purpose, and applies the written catalog.
 //!
-//! The job takes the place of a merge. So its outcome, too, is taken in between two surveys.
+//! A catalog job uses the merge job slot, so its result is also applied between two index scans
+//! (surveys).
 
 use vela_base::invariant::broken;
 use vela_limiter::{Charge, Kind, Owner};
@@ -15,37 +17,44 @@ use crate::context::Context;
 use crate::settings::Settings;
 use crate::time::Now;
 
-/// So many times the topics of the smallest catalog do not wait for the periodic check.
+/// When this multiple of `catalog_topics_min` topics has been unloaded, a catalog is started
+/// without waiting for the periodic check.
 const BURST_FACTOR: usize = 8;
-/// Neither do the states of packed topics that take one part in so many of the account's working size.
+/// A catalog is also started early when the state of unloaded topics exceeds the memory working
+/// size divided by this number.
 const BURST_PARTS: u64 = 32;
-/// Bytes of that for one shard, at most.
+/// Upper limit of one shard's threshold for starting a catalog early, in bytes of unloaded topic
+/// state.
 const BURST_BYTES: u64 = 4 << 20;
-/// Topics that may be stored before a checkpoint is requested at once: a start replays their records.
+/// Number of topics moved to catalogs after which a checkpoint is requested immediately, because
+/// startup would have to replay their log records.
 const REPLAYED_MAX: u64 = 32_768;
-/// Until a job takes in a catalog again that could not be read, milliseconds.
+/// Delay before a job tries again to read a catalog that was unreadable, in milliseconds.
 const UNREAD_MS: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Catalogs {
-    /// Topics packed since a survey last looked whether they are worth a sort.
+    /// Number of topics unloaded since an index scan last checked whether to sort their entries
+    /// early.
     packed: usize,
-    /// Their bytes.
+    /// State bytes of the topics unloaded since that check.
     packed_bytes: usize,
-    /// Bytes of packed topics that are worth a catalog, however few they are.
+    /// The amount of unloaded topic state, in bytes, that justifies a catalog regardless of the
+    /// number of topics.
     enough_bytes: usize,
-    /// The next survey looks.
+    /// Whether the next index scan (survey) checks if unloaded topics should be sorted early.
     pub(super) may_hurry: bool,
-    /// The blocks up to this one are sorted whatever their age: a topic with extents cannot be stored.
+    /// Blocks up to this one are sorted regardless of age, because a topic with unsorted entries
+    /// cannot move to a catalog.
     pub(super) sort_through: u64,
-    /// A job has found no memory, so a further check is needed.
+    /// Whether a catalog job was postponed for lack of memory, so another periodic check is needed.
     pub(super) is_put_off: bool,
-    /// The memory of the job under way.
+    /// The memory charge of the running catalog job.
     pub(super) job: Option<Charge>,
 }
 
 impl Merger {
-    /// So many topics were packed.
+    /// Records that `count` topics were unloaded, and schedules a check.
     pub(crate) fn note_packed(&mut self, count: usize, settings: &Settings, now: Now) {
         self.catalogs.packed += count;
         self.plan_check(settings, now);
@@ -55,7 +64,8 @@ impl Merger {
         }
     }
 
-    /// Topics of so many bytes were packed, or have come with the shard.
+    /// Records that `bytes` of unloaded topic state were added, by unloading topics or by the
+    /// shard's arrival on this core.
     pub(crate) fn note_packed_bytes(&mut self, bytes: usize, cx: &Context, now: Now) {
         let share = cx.account.working_size() / BURST_PARTS / u64::from(cx.routing.shards().max(1));
         let burst = share.min(BURST_BYTES) as usize;
@@ -67,7 +77,8 @@ impl Merger {
         }
     }
 
-    /// After a survey: has the extents of packed topics sorted if they are many, and drops the catalogs without a live topic.
+    /// Runs after an index scan: requests an early sort if many unloaded topics have unsorted
+    /// entries, and drops catalogs that have no live topic.
     pub(super) fn tend_catalogs(
         &mut self,
         survey: &Survey,
@@ -100,7 +111,8 @@ impl Merger {
         }
     }
 
-    /// Begins a job if one is due. On a full disk topics stay packed.
+    /// Starts a catalog job if one is due. On a full disk, the state of unloaded topics stays in
+    /// memory.
     pub(super) fn begin_catalog(&mut self, commits: &mut CommitLog, cx: &mut Context) {
         let all = commits.log.tables().catalog_list().iter();
         let readable = all.filter(|it| !self.stuck.contains_key(&it.file()));
@@ -116,7 +128,8 @@ impl Merger {
             && commits.refusal().is_none()
             && cx.settings.segment_cleaning_bytes_per_second > 0
         {
-            // A large state is encoded, and then copied. Shards take turns if the headroom is too small for all.
+            // A large topic state is encoded and then copied, so it needs twice its size. Shards
+            // run one at a time if the memory headroom is too small for all.
             let copies = 2 * commits.idle().largest_bytes() as u64;
             let others = cx.account.held(Kind::Checkpoints);
             if copies.min(others) > 0 && copies + others > cx.account.headroom() {

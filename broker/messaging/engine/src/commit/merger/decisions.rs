@@ -1,4 +1,5 @@
-//! What follows from a survey: segments to delete, a checkpoint, a sort, a merge or a count.
+//! The actions taken after an index scan (survey): deleting segments, and starting a checkpoint, a
+//! sort, a merge or a recount of live bytes.
 
 use rustc_hash::FxHashMap;
 use vela_limiter::Kind;
@@ -15,29 +16,34 @@ use crate::commit::{CommitLog, Pending};
 use crate::context::Context;
 use crate::time::Now;
 
-/// While room is scarce copies must fit into the reserve: only files less than so many percent alive are emptied.
+/// While disk space is scarce, only files with less than this percentage of live data are
+/// rewritten, so that the copies fit into the reserve.
 const SCARCE_PERCENT: u64 = 5;
-/// Aged entries that something needs are sorted when they have this many extents or bytes.
+/// Old entries that are still needed are sorted once they reach this number of index items
+/// (extents) or bytes.
 const WORTH_SORTING: Amount = Amount {
     extents: 64,
     bytes: 1 << 20,
 };
-/// The most blocks that one sort takes extents from.
+/// Maximum number of log blocks that one sort covers.
 const WINDOW_MAX: u64 = 1 << 20;
-/// While jobs are running, a checkpoint is made for files that are so many times as large as it is.
+/// While jobs are running, a checkpoint is requested only if the files that it would free are this
+/// many times larger than the checkpoint.
 const CHECKPOINT_SHARE: u64 = 16;
-/// With its plan and the buffers of its reads and writes, a sort takes so many times the bytes that it gathers.
+/// A sort's memory use as a multiple of the entry bytes that it buffers, including its plan and IO
+/// buffers.
 const SORT_OVERHEAD: u64 = 3;
-/// When memory is full, the sorts of all cores gather this fraction of the headroom.
+/// When memory is full, the sorts of all cores together may buffer the memory headroom divided by
+/// this number.
 const HEADROOM_DIVISOR: u64 = 16;
-/// A lack of memory makes no sort smaller than this.
+/// Minimum size of a sort's buffer, in bytes, even when memory is short.
 const GATHER_MIN: u64 = 64 << 10;
 
 fn is_worth_sorting(amount: Amount) -> bool {
     amount.extents >= WORTH_SORTING.extents || amount.bytes >= WORTH_SORTING.bytes
 }
 
-/// Files that are less alive than this may be emptied.
+/// Returns the percentage of live data below which a file may be rewritten to reclaim space.
 fn percent(space: Space) -> u64 {
     match space {
         Space::Ok | Space::Low => DENSE_PERCENT,
@@ -45,7 +51,8 @@ fn percent(space: Space) -> u64 {
     }
 }
 
-/// The topics that a job makes a schedule of. A full disk has no room for one.
+/// Returns the topics for which a job builds a delivery time index (schedule). Returns `None` on a
+/// full disk, which has no space for the index.
 fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
     commits
         .log
@@ -54,7 +61,8 @@ fn scheduled(commits: &CommitLog) -> Option<TopicIds> {
         .cloned()
 }
 
-/// Bytes of entries that the next sort may gather. It frees memory, so it gives way to other state but never waits.
+/// Returns the bytes of entries that the next sort may buffer. Sorting frees memory, so the buffer
+/// shrinks under memory pressure but the sort never waits.
 fn gather_bytes(commits: &CommitLog, cx: &Context) -> usize {
     let account = &cx.account;
     let state = account.needed().saturating_sub(account.held(Kind::Buffers));
@@ -77,7 +85,7 @@ pub(super) fn begin(
 }
 
 impl Merger {
-    /// Acts on the survey, which has visited all topics.
+    /// Acts on the results of the index scan (survey) after it has visited all topics.
     pub(crate) fn end_survey(&mut self, commits: &mut CommitLog, cx: &mut Context, now: Now) {
         let Some(mut survey) = self.survey.take() else {
             return;
@@ -102,7 +110,8 @@ impl Merger {
         // On a full disk one file is deleted before the next is copied.
         let is_short = commits.is_short_of_room();
         let may_write = !(commits.is_stuck() || (is_short && waiting > 0));
-        // Offloading frees more room than a merge, which may even copy files that have left the disk.
+        // Offloading frees more disk space than a merge, which may even copy files that were
+        // already offloaded.
         let sorts_first = is_short && self.is_offloading(commits) && self.sort.retry_at.is_none();
         if may_write && !sorts_first {
             if let Some(floors) = survey.floors.take() {
@@ -110,7 +119,8 @@ impl Merger {
             }
             self.begin_catalog(commits, cx);
         }
-        // A sort leaves long runs in their segment, so it takes room that only the next merge gives back.
+        // A sort leaves long runs of entries in their segment, so it consumes disk space that only
+        // the next merge reclaims.
         let merges_first = is_short && self.merge.is_running;
         let may_sort = may_write || self.must_shrink_checkpoint(commits);
         if may_sort && !merges_first && cx.settings.segment_cleaning_bytes_per_second > 0 {
@@ -136,23 +146,26 @@ impl Merger {
         }
     }
 
-    /// Whether sorts are all that keeps segments from leaving a disk that is nearly full.
+    /// Returns whether the disk is nearly full and offloading of segments is waiting only for
+    /// sorts.
     fn is_offloading(&self, commits: &CommitLog) -> bool {
         commits.offload.makes_room() && self.is_hurried(commits)
     }
 
-    /// Whether offloading waits for a checkpoint that has failed. Each sort makes the next one smaller.
+    /// Returns whether offloading is blocked by a failed checkpoint. Each sort makes the next
+    /// checkpoint smaller.
     fn must_shrink_checkpoint(&self, commits: &CommitLog) -> bool {
         self.is_offloading(commits) && commits.checkpoint.penalty > 0 && !commits.is_stuck()
     }
 
-    /// Whether the sort under way reads a segment.
+    /// Returns whether the running sort reads from `segment`.
     fn is_read(&self, segment: &Segment) -> bool {
         let sorting = self.sorting.as_ref();
         sorting.is_some_and(|(blocks, _)| overlaps(blocks, segment))
     }
 
-    /// Tells the log which segments only tables point into, and which tables policies want off the disk.
+    /// Reports to the log which segments are referenced only by tables, and which tables the
+    /// offload policies select.
     fn report_offloadable(&self, survey: &Survey, commits: &mut CommitLog, cx: &mut Context) {
         let sorted = survey.segments.iter().take_while(|(segment, live)| {
             live.extents == 0 && !self.is_read(segment) && !self.retired.keeps(segment)
@@ -169,8 +182,8 @@ impl Merger {
         }
     }
 
-    /// Deletes the segments that nothing needs. Returns the bytes of those that wait only for a checkpoint, to be deleted
-    /// or offloaded.
+    /// Deletes the segments that are no longer needed. Returns the bytes of segments whose deletion
+    /// or offloading waits only for a checkpoint.
     fn drop_segments(
         &mut self,
         survey: &Survey,
@@ -206,8 +219,8 @@ impl Merger {
         waiting
     }
 
-    /// Decides how far the log is to be sorted: through the segments that waste room, else through what has aged and is
-    /// still needed. True if there is something to sort.
+    /// Sets how far the log is sorted: through the segments that waste space, or else through the
+    /// old entries that are still needed. Returns `true` if there is something to sort.
     fn set_goal(
         &mut self,
         survey: &Survey,
@@ -225,7 +238,7 @@ impl Merger {
             let own = own.bytes + in_tables.get(&segment.id).unwrap_or(&0);
             live += own;
             wasted += segment.bytes.saturating_sub(own);
-            // A full disk has room for the copy of one segment.
+            // A full disk has space to copy only one segment.
             let is_wanted = !is_short || thin.is_none();
             if is_wanted && own * 100 < segment.bytes * percent(commits.space) {
                 thin = Some(segment.last_seq);
@@ -255,7 +268,8 @@ impl Merger {
             || (is_pressed(commits) && self.oldest <= commits.log.committed())
     }
 
-    /// Sorts what offloading waits for, which frees room. A full disk has none for copies, so all entries stay in place.
+    /// Extends the sort goal to the blocks that offloading waits for. On a full disk there is no
+    /// space for copies, so the entries stay in their segments.
     fn raise_goal(&mut self, survey: &Survey, commits: &CommitLog) {
         let hurried = commits.offload.hurried;
         if !commits.is_short_of_room() {
@@ -264,7 +278,7 @@ impl Merger {
             let mut due = (survey.segments.iter())
                 .filter(|(it, live)| live.extents > 0 && it.first_seq <= hurried);
             self.dense = due.clone().map(|(segment, _)| segment.id).collect();
-            // The survey has only the segments that a checkpoint covers.
+            // The index scan lists only the segments that a checkpoint covers.
             let uncovered = hurried * u64::from(self.must_shrink_checkpoint(commits));
             let last = due.next_back().map(|(segment, _)| segment.last_seq);
             self.goal = (last.unwrap_or(uncovered), true);
@@ -274,7 +288,8 @@ impl Merger {
     fn begin_sort(&mut self, plan: Plan, commits: &CommitLog, cx: &mut Context, now: Now) {
         let blocks = || plan.extents.iter().map(|planned| planned.extent.seq);
         let (Some(first), Some(last)) = (blocks().min(), blocks().max()) else {
-            // The oldest extent is known now, or was trimmed.
+            // There is nothing to sort: the scan has only now located the oldest index item, or
+            // that item was trimmed.
             let goal = if is_pressed(commits) {
                 commits.log.committed()
             } else {
@@ -284,16 +299,18 @@ impl Merger {
             return;
         };
         if commits.is_short_of_room() && plan.upto > self.goal.0 {
-            // It was planned for another goal.
+            // The plan was made for an earlier sort goal, so scan again.
             self.wants_survey |= self.goal.0 >= self.oldest;
             return;
         }
         if plan.upto > self.goal.0 && commits.index.extents() < commits.log.config().extents / 4 {
-            // Trimming has ended the pressure, and what is left may be consumed soon.
+            // Trimming has shrunk the in-memory index enough, and the remaining entries may be
+            // consumed soon.
             self.wants_survey |= self.goal.0 >= self.oldest;
             return;
         }
-        // A plan that is cut short leaves some topics out, so their blocks are read twice.
+        // Resize the block window to fit the plan's limit. A truncated plan omits some topics, so
+        // their blocks would be read twice.
         let blocks = (plan.upto + 1).saturating_sub(self.oldest);
         let fitting = blocks * (plan.most - plan.most / 8) as u64 / plan.due.max(1) as u64;
         self.window = fitting.clamp(1, WINDOW_MAX).min(4 * self.window);
@@ -313,7 +330,8 @@ impl Merger {
         begin(&mut self.sort, Job::Sort(job), frees_room, commits, cx);
     }
 
-    /// Begins a count if enough has died since the last, else the merge that is due.
+    /// Starts a recount of the tables' live bytes if enough data was deleted since the last
+    /// recount. Otherwise starts the merge that is due.
     fn begin_merge(
         &mut self,
         survey: &Survey,
@@ -329,14 +347,16 @@ impl Merger {
             .iter()
             .map(|table| u64::from(table.pages) * PAGE as u64)
             .sum();
-        // A count reads all indexes, but no schedule. Looking up acknowledgments costs more than that.
+        // A recount reads all table indexes, but no delivery time index. Looking up acknowledgments
+        // for purging costs more than that.
         let cost = if survey.purgeable_bytes > 0 {
             u64::MAX
         } else {
             8 * indexes
         };
         let least = u64::from(!is_short) * cost.min(live / 20);
-        // The gap also shrinks: entries that could be purged may be needed again.
+        // Compare the absolute difference: the gap can also shrink, because purgeable entries may
+        // be needed again.
         if seeks_waste && gap.abs_diff(self.explained) > least {
             self.counting = Some(gap);
             let tables = tables.to_vec();
@@ -374,7 +394,8 @@ impl Merger {
         begin(&mut self.merge, Job::Merge(job), frees_room, commits, cx);
     }
 
-    /// The merge that the number of tables or their waste calls for, and whether it is to free room.
+    /// Chooses a merge based on the number of tables or their wasted space. The returned flag is
+    /// set if the merge's purpose is to free disk space.
     fn choose(
         &self,
         survey: &Survey,
@@ -392,7 +413,7 @@ impl Merger {
         let reclaim = Reclaim {
             segment_bytes,
             percent: percent(commits.space),
-            // A merge that has failed may have lacked room.
+            // A failed merge may have run out of disk space, so rewrite only one file at a time.
             one_file: is_short || self.merge.has_failed,
         };
         let by_waste = || {

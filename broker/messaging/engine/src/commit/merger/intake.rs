@@ -1,24 +1,26 @@
-//! How fast a shard's log grows, which sorts and merges have to keep up with.
+//! Measures how fast a shard's log grows, so that sorts and merges can keep up.
 
-/// The rate is measured over at least so many milliseconds.
+/// Minimum length of a measurement period, in milliseconds.
 const PERIOD_MS: u64 = 5000;
 
 #[derive(Debug, Default)]
 pub(super) struct Intake {
-    /// The time, and the log's bytes then.
+    /// The start time of the measurement period, and the log's total bytes at that time.
     since: Option<(u64, u64)>,
     bytes_per_second: u64,
 }
 
 impl Intake {
-    /// The rate for a job: the configured one, or enough to gain on a log that has so many bytes by now.
+    /// Returns a job's rate limit in bytes per second: `configured`, or more if that is too slow to
+    /// keep up with the log's growth.
     pub(super) fn job_rate(&mut self, configured: u64, log_bytes: u64, now_ms: u64) -> u64 {
         let (since_ms, before) = *self.since.get_or_insert((now_ms, log_bytes));
         if now_ms >= since_ms + PERIOD_MS {
             self.bytes_per_second = (log_bytes - before) * 1000 / (now_ms - since_ms);
             self.since = Some((now_ms, log_bytes));
         }
-        // The rate holds only while a job reads, which may be half of its time.
+        // The rate limit applies only while a job reads, which may be only half of its running
+        // time.
         match (1..2 * self.bytes_per_second).contains(&configured) {
             true => 4 * self.bytes_per_second,
             false => configured,

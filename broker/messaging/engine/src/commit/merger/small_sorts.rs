@@ -1,22 +1,25 @@
-//! In a cluster a sort costs several requests to the bucket, however little it has. So small ones are put off.
+//! Postpones small sorts in a cluster, where every sort costs several object store requests
+//! regardless of its size.
 
 use crate::commit::CommitLog;
 use crate::context::Context;
 use crate::time::Now;
 
-/// How long aged entries wait for more while they are less than a segment, milliseconds.
+/// Maximum time to postpone sorting old entries that amount to less than one segment, in
+/// milliseconds.
 const DELAY_MS: u64 = 600_000;
-/// The default age for sorting. Whoever sets a lower one asks for early sorts.
+/// The default age at which entries are sorted, in milliseconds. If a lower age is configured,
+/// small sorts are not postponed.
 const AGE_MS_MIN: u64 = 30_000;
 
-/// See the module.
+/// The deadline until which a small sort is postponed to save object store requests.
 #[derive(Debug, Default)]
 pub(super) struct SmallSorts {
     due_ms: Option<u64>,
 }
 
 impl SmallSorts {
-    /// Notes the bytes of aged entries that a survey has found worth sorting.
+    /// Updates the deadline, given the bytes of old entries that an index scan found worth sorting.
     pub(super) fn note(&mut self, bytes: Option<u64>, commits: &CommitLog, cx: &Context, now: Now) {
         let has_journal = commits.log.config().beat_ms > 0 || cx.sealing.follows_commits();
         let waits = has_journal

@@ -1,22 +1,25 @@
-//! The steps from one layout to the next.
+//! Changes to the segment layout of a scalable topic: split, merge and rebucket.
 
 use serde::{Deserialize, Serialize};
 
 use super::{MAX_ACTIVE, MAX_BUCKETS, MAX_SEGMENTS, Moment, ScalableTopic, Segment};
 
-/// Seals active segments, and gives their hashes to new ones. The names of variants are stored.
+/// A layout change, which seals active segments and moves their hash ranges to new segments. The
+/// variant names are persisted.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Change {
-    /// Two children get half of the hashes and of the buckets each.
+    /// Splits a segment into two children, each with half of the hash range and half of the key
+    /// buckets.
     Split(u64),
-    /// One child gets the hashes and the buckets of two neighbours.
+    /// Merges two adjacent segments into one child with their combined hash range and key buckets.
     Merge(u64, u64),
-    /// One child gets the hashes, and this number of buckets.
+    /// Replaces a segment with one child that has the same hash range and the given number of key
+    /// buckets.
     Rebucket(u64, u32),
 }
 
 impl Change {
-    /// The segments that are sealed.
+    /// Returns the ids of the segments that this change seals.
     pub fn parents(self) -> Vec<u64> {
         match self {
             Self::Split(id) | Self::Rebucket(id, _) => vec![id],
@@ -54,7 +57,8 @@ impl ScalableTopic {
         (segment.is_active().then_some(segment)).ok_or(Refused::Sealed(id))
     }
 
-    /// When it was last split, merged and given other buckets, in milliseconds since the Unix epoch; 0 if never.
+    /// Returns the times of the topic's last split, merge and rebucket, in milliseconds since the
+    /// Unix epoch; 0 if never.
     pub fn last_changes(&self) -> [u64; 3] {
         [
             self.changed.split,
@@ -117,9 +121,11 @@ impl ScalableTopic {
         Ok(next)
     }
 
-    /// The ids of the sealed segments that can be deleted, if those are `unused`.
+    /// Returns the ids of the sealed segments that can be deleted, among those for which `unused`
+    /// is true.
     ///
-    /// A segment stays for as long as one of its parents does. Readers know the order of a key only by that chain.
+    /// A segment is kept as long as any of its parents exists, because readers derive the order of
+    /// a key's messages from the chain of parents.
     pub fn expendable(&self, unused: impl Fn(&Segment) -> bool) -> Vec<u64> {
         let mut ids = Vec::new();
         for segment in self.segments.iter().filter(|it| !it.is_active()) {

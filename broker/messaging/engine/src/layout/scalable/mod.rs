@@ -21,64 +21,72 @@ pub use self::recover::FoundLog;
 use super::{HASHES, SEGMENT_BYTES};
 use crate::name::{SegmentName, TopicName, is_system_topic};
 
-/// Segments of a layout, sealed ones included. A change that would make more is refused.
+/// Maximum number of segments in a layout, including sealed segments. A change that would exceed
+/// this is rejected.
 pub const MAX_SEGMENTS: usize = 1024;
-/// Active segments of a layout. A split that would make more is refused, so that there is room to merge them again.
+/// Maximum number of active segments in a layout. Splits beyond this are rejected, which leaves
+/// capacity to merge the segments again.
 pub const MAX_ACTIVE: usize = 256;
-/// Buckets of a segment. More are refused.
+/// Maximum number of key buckets per segment.
 pub const MAX_BUCKETS: u32 = 1024;
-/// Bytes of `tenant/namespace/topic`, which is part of keys of the metadata store. A longer name is refused.
+/// Maximum length of `tenant/namespace/topic` in bytes, because the path is part of metadata store
+/// keys.
 pub const MAX_PATH: usize = 1024;
-/// Partitions of a topic that is migrated. With more, the migration is refused.
+/// Maximum number of partitions of a topic that can be migrated to a scalable topic.
 pub const MAX_MIGRATED: u32 = 512;
-/// Active segments after a migration, at most. Each has all partitions as its parents.
+/// Maximum number of active segments after a migration. Each of these segments has all former
+/// partitions as its parents.
 const SUCCESSORS: u32 = 64;
 
-/// The metadata by which V5 producers and queue consumers of ordinary topics tell that they follow layouts.
+/// The metadata key by which V5 producers and queue consumers of ordinary topics declare that they
+/// follow layout changes.
 pub const MANAGED: &str = "__pulsar.v5.managed";
 
 /// When a segment was created or sealed.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Moment {
-    /// The number of the first layout that shows it.
+    /// The epoch of the first layout that includes the event.
     pub epoch: u64,
     /// Milliseconds since the Unix epoch.
     pub ms: u64,
 }
 
-/// One log of a scalable topic.
+/// A segment of a scalable topic: a log that stores the messages of one key hash range.
 #[derive(Clone, Eq, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Segment {
-    /// Unique in the topic, and higher than those of its parents.
+    /// The segment's id, which is unique within the topic and higher than the ids of its parents.
     pub id: u64,
-    /// The first and the last of its hashes, which are the high 16 bits of a key's hash.
+    /// The segment's inclusive hash range, over the high 16 bits of a key's hash.
     pub hashes: (u16, u16),
-    /// The segments that had its hashes before. They may have been deleted since.
+    /// The segments that previously owned this hash range. They may have been deleted since.
     pub parents: Vec<u64>,
-    /// Equal parts of the low 16 bits of a key's hash. So many stream consumers can share the segment.
+    /// Number of key buckets, which divide the low 16 bits of a key's hash equally. Up to this many
+    /// stream consumers can share the segment.
     pub buckets: u32,
-    /// When it became active.
+    /// When the segment became active.
     pub created: Moment,
-    /// When it ceased to take messages.
+    /// When the segment was sealed and stopped accepting messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed: Option<Moment>,
-    /// It is the ordinary topic from before a migration, or the partition with its id.
+    /// Whether this segment is the original topic from before a migration, or the original
+    /// partition with index `id`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub legacy: bool,
 }
 
 impl Segment {
-    /// Whether it takes messages.
+    /// Returns whether the segment accepts messages, meaning that it is not sealed.
     pub fn is_active(&self) -> bool {
         self.sealed.is_none()
     }
 
-    /// The number of its hashes.
+    /// Returns the number of hashes in the segment's range.
     pub fn width(&self) -> u32 {
         u32::from(self.hashes.1 - self.hashes.0) + 1
     }
 
-    /// The first hash of each bucket but the first.
+    /// Returns the boundaries between the segment's key buckets: the first hash of each bucket
+    /// after the first.
     pub fn bucket_splits(&self) -> impl Iterator<Item = u32> {
         (1..self.buckets).map(|index| index * HASHES / self.buckets)
     }
@@ -92,27 +100,28 @@ struct LastChanges {
     rebucket: u64,
 }
 
-/// The record of a scalable topic. The names of its fields are stored.
+/// The stored metadata of a scalable topic. The field names are persisted.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct ScalableTopic {
     epoch: u64,
     next_id: u64,
-    /// By id. The active ones have every hash once.
+    /// All segments, sorted by id. The active segments cover every hash exactly once.
     segments: Vec<Segment>,
-    /// The legacy segments are partitions.
+    /// Whether the topic was migrated from a partitioned topic, so that its legacy segments are
+    /// partitions.
     #[serde(default)]
     partitioned: bool,
     #[serde(default)]
     changed: LastChanges,
-    /// Given at its creation. Consumers of a namespace select topics by them.
+    /// The properties set at creation. Namespace-wide consumers select topics by these properties.
     #[serde(default)]
     pub properties: BTreeMap<String, String>,
-    /// Its own policy of scaling.
+    /// The topic's overrides of the auto-scaling policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<scaling::Overrides>,
 }
 
-/// Why an ordinary name cannot be that of a scalable topic, if it cannot.
+/// Returns the reason why `name` is not valid for a scalable topic, or `None` if it is valid.
 pub fn name_refusal(name: &TopicName) -> Option<String> {
     let length = name.path().len();
     let reason = if length > MAX_PATH {
@@ -128,7 +137,7 @@ pub fn name_refusal(name: &TopicName) -> Option<String> {
     Some(format!("{name:.256} cannot be a scalable topic: {reason}"))
 }
 
-/// What keeps any scalable topic from being created.
+/// A condition that prevents any scalable topic from being created.
 #[derive(Copy, Clone, Debug)]
 pub enum Obstacle {
     /// The cluster may have brokers that do not know scalable topics.
@@ -140,7 +149,7 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// The refusal of the scalable topic `name`.
+    /// Returns the error message for the failed creation of the scalable topic `name`.
     pub fn text(self, name: &TopicName) -> String {
         let reason = match self {
             Self::Upgrade(too_old) => &format!("it {too_old}"),
@@ -156,14 +165,16 @@ impl Obstacle {
 }
 
 impl ScalableTopic {
-    /// A topic with `count` equal segments, which share `buckets`. `count` is cut to 1 to [`MAX_ACTIVE`].
+    /// Creates a topic with `count` equal segments that share `buckets` key buckets. `count` is
+    /// clamped to between 1 and [`MAX_ACTIVE`].
     pub fn new(count: u32, buckets: u32, now_ms: u64) -> Self {
         let mut topic = Self::default();
         topic.add_equal(count, buckets, &[], now_ms);
         topic
     }
 
-    /// The successor of an ordinary topic, which has 1 to [`MAX_MIGRATED`] `partitions` or none.
+    /// Creates the layout for an ordinary topic that is migrated. `partitions` is `None` or between
+    /// 1 and [`MAX_MIGRATED`].
     pub fn migrated(partitions: Option<u32>, buckets: u32, now_ms: u64) -> Self {
         let (count, now) = (
             partitions.unwrap_or(1),
@@ -192,7 +203,7 @@ impl ScalableTopic {
         topic
     }
 
-    /// The last segment takes the remainder of the hashes.
+    /// Adds `count` segments with equal hash ranges. The last segment includes the remainder.
     fn add_equal(&mut self, count: u32, buckets: u32, parents: &[u64], now_ms: u64) {
         let count = count.clamp(1, MAX_ACTIVE as u32);
         for index in 0..count {
@@ -216,10 +227,10 @@ impl ScalableTopic {
         });
     }
 
-    /// Reads a stored record.
+    /// Parses and validates a scalable topic's stored metadata.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// Returns a description of why the value is invalid.
     pub fn read(value: &[u8]) -> Result<Self, String> {
         let topic: Self = serde_json::from_slice(value).map_err(|error| error.to_string())?;
         let is_valid = |it: &Segment| {
@@ -240,12 +251,12 @@ impl ScalableTopic {
         }
     }
 
-    /// The value to store.
+    /// Serializes the topic's metadata as JSON for the metadata store.
     pub fn write(&self) -> String {
         serde_json::json!(self).to_string()
     }
 
-    /// The number of the layout, from 0.
+    /// Returns the layout's epoch, which starts at 0 and increases with each change.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -266,7 +277,7 @@ impl ScalableTopic {
         self.segments.get(found.ok()?)
     }
 
-    /// The active segments, by their hashes.
+    /// Returns the active segments, sorted by hash range.
     pub fn active(&self) -> Vec<&Segment> {
         let mut active = Vec::from_iter(self.segments.iter().filter(|it| it.is_active()));
         active.sort_unstable_by_key(|it| it.hashes);
@@ -284,7 +295,7 @@ impl ScalableTopic {
         children
     }
 
-    /// Whether a segment is a partition of the topic from before a migration.
+    /// Returns whether any segment is a partition of the original topic from before a migration.
     pub fn has_partitions(&self) -> bool {
         self.partitioned && self.segments.iter().any(|it| it.legacy)
     }
@@ -305,7 +316,8 @@ impl ScalableTopic {
         self.segments.iter().map(topic_of).collect()
     }
 
-    /// The segment whose messages a topic with this topic's base name holds.
+    /// Returns the segment that is backed by `topic`, which must have the same base name as this
+    /// scalable topic.
     pub fn segment_of(&self, topic: &TopicName) -> Option<&Segment> {
         match (topic.segment(), u64::try_from(topic.partition())) {
             (Some(named), _) => {
@@ -318,7 +330,8 @@ impl ScalableTopic {
         }
     }
 
-    /// An upper bound of the bytes of its layout in a frame, and of an assignment.
+    /// Returns an upper bound on the encoded size of the topic's layout, or of an assignment, in
+    /// bytes.
     pub fn frame_bytes(&self, name: &TopicName) -> usize {
         let each = name.as_str().len() + SEGMENT_BYTES;
         let size = |it: &Segment| each + 10 * (it.buckets as usize + 2 * it.parents.len());

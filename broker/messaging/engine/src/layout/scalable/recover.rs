@@ -1,4 +1,5 @@
-//! A record from the logs of its segments, for a repair after the loss of the metadata.
+//! Rebuilds a scalable topic's metadata from the logs of its segments, for repair after the
+//! metadata was lost.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -6,33 +7,36 @@ use std::ops::Range;
 use super::{HASHES, Moment, ScalableTopic, Segment};
 use crate::name::TopicName;
 
-/// Ids from here on are no broker's work, and would overflow the epoch.
+/// Upper bound for valid segment ids. No broker generates ids this high, and they would overflow
+/// the epoch.
 const ID_END: u64 = 1 << 60;
 
-/// A log with the path of a scalable topic: a segment, the ordinary topic, or a partition of that.
+/// A stored log found under a scalable topic's path: a segment, the original topic, or a partition
+/// of the original topic.
 #[derive(Clone, Debug)]
 pub struct FoundLog {
-    /// Its full name.
+    /// The full topic name of the log.
     pub name: TopicName,
-    /// It takes no messages.
+    /// Whether the log is terminated and rejects new messages.
     pub is_terminated: bool,
-    /// Of two logs with one id, the record gets the one with more entries.
+    /// Number of entries in the log. If two logs have the same segment id, the log with more
+    /// entries is used.
     pub entries: u64,
 }
 
 impl FoundLog {
-    /// Its id and its hashes.
+    /// Returns the log's segment id and hash range.
     fn place(&self) -> (u64, (u16, u16)) {
         let index = u64::try_from(self.name.partition()).unwrap_or(0);
         (self.name.segment()).map_or((index, (0, u16::MAX)), |it| (it.id, it.hashes))
     }
 }
 
-/// Every hash once and in order, with the segments that had it last.
+/// The whole hash space as ordered, disjoint ranges, each with the segments that owned it last.
 struct Owners(Vec<(Range<u32>, Vec<u64>)>);
 
 impl Owners {
-    /// Gives hashes to a segment, and returns those that had them.
+    /// Assigns a hash range to segment `id`, and returns the previous owners of that range.
     fn hand_over(&mut self, (first, last): (u16, u16), id: u64) -> Vec<u64> {
         let (start, end) = (u32::from(first), u32::from(last) + 1);
         let (mut pieces, mut parents) = (vec![(start..end, vec![id])], Vec::new());
@@ -54,7 +58,7 @@ impl Owners {
         parents
     }
 
-    /// The longest runs of hashes that no active segment of `topic` has.
+    /// Returns the maximal hash ranges that no active segment of `topic` covers.
     fn gaps(&self, topic: &ScalableTopic) -> Vec<(u16, u16)> {
         let is_active = |id: &u64| topic.segment(*id).is_some_and(Segment::is_active);
         let mut gaps = Vec::<(u16, u16)>::new();
@@ -69,7 +73,7 @@ impl Owners {
     }
 }
 
-/// The logs that one record can list, by id.
+/// Returns a consistent subset of the logs that can form one layout, keyed by segment id.
 fn listable(logs: &[FoundLog], partitioned: bool) -> BTreeMap<u64, &FoundLog> {
     let mut logs = Vec::from_iter(logs);
     logs.sort_by_key(|it| (it.entries, it.place()));
@@ -87,10 +91,12 @@ fn listable(logs: &[FoundLog], partitioned: bool) -> BTreeMap<u64, &FoundLog> {
 }
 
 impl ScalableTopic {
-    /// The record of the `logs` with one path. An `outdated` record gives its properties, its policy and its buckets.
+    /// Rebuilds a topic's metadata from the `logs` that share its path. Properties, policy and key
+    /// buckets are taken from the `outdated` metadata, if any.
     ///
-    /// A log that is terminated, or that has lost hashes to a later one, is sealed. Hashes without an active log get a new
-    /// segment. [`Self::segment_of`] tells whether a log is listed: its id may be taken.
+    /// A log that is terminated, or that has lost hashes to a later log, is sealed. Hash ranges
+    /// without an active log get a new segment. A log may be left out because its id is taken;
+    /// [`Self::segment_of`] shows whether it was included.
     pub fn recover(logs: &[FoundLog], outdated: Option<&Self>, now_ms: u64) -> Self {
         let partitioned = logs.iter().any(|it| it.name.partition() >= 0);
         let logs = listable(logs, partitioned);
@@ -142,7 +148,8 @@ mod tests {
     use super::super::Change;
     use super::*;
 
-    /// A log of the topic `t`: `/FIRST-LAST-ID`, `-partition-N` or nothing, and `!` if it is terminated.
+    /// Builds a log of topic `t` from a suffix: `/FIRST-LAST-ID`, `-partition-N` or nothing,
+    /// followed by `!` if terminated.
     fn log(text: &str) -> FoundLog {
         let rest = text.trim_end_matches('!');
         let scheme = match rest.starts_with('/') {
@@ -156,7 +163,8 @@ mod tests {
         }
     }
 
-    /// Each segment of a record that can be read again, as `log` takes it, with its parents.
+    /// Checks that the topic survives a serialization round trip, and formats each segment in the
+    /// notation of `log`, with its parents.
     fn shown(topic: &ScalableTopic) -> Vec<String> {
         assert_eq!(
             ScalableTopic::read(topic.write().as_bytes()).as_ref(),

@@ -1,4 +1,5 @@
-//! When a scalable topic is split, merged or given more buckets without an operator.
+//! Auto-scaling: decides when a scalable topic's segments are split, merged or given more key
+//! buckets.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -10,14 +11,16 @@ use super::{Change, MAX_ACTIVE, MAX_BUCKETS, ScalableTopic, Segment};
 
 macro_rules! policy {
     ($($field:ident: $type:ty = $setting:ident,)+) => {
-        /// The policy of scaling that is in effect. Its fields mean what the settings `scalableTopic...` do.
+        /// The effective auto-scaling policy. Its fields correspond to the `scalableTopic...`
+        /// settings.
         #[derive(Clone, PartialEq, Debug, Serialize)]
         #[serde(rename_all = "camelCase")]
         pub struct Policy {
             $( $field: $type, )+
         }
 
-        /// What a namespace or a topic sets of the [`Policy`], with Pulsar's names.
+        /// A namespace's or topic's overrides of the auto-scaling [`Policy`], using Pulsar's field
+        /// names.
         #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
         #[serde(rename_all = "camelCase", default)]
         pub struct Overrides {
@@ -25,12 +28,12 @@ macro_rules! policy {
         }
 
         impl Policy {
-            /// The broker's policy.
+            /// Returns the broker-level auto-scaling policy from the settings.
             pub fn of(settings: &Settings) -> Self {
                 Self { $( $field: settings.$setting, )+ }
             }
 
-            /// This policy, with the values that `overrides` has.
+            /// Returns this policy with the values set in `overrides` applied.
             #[must_use]
             pub fn with(self, overrides: Option<&Overrides>) -> Self {
                 Self { $( $field: overrides.and_then(|it| it.$field).unwrap_or(self.$field), )+ }
@@ -81,7 +84,8 @@ impl Policy {
         ]
     }
 
-    /// The highest ratio of a rate to its threshold for a split.
+    /// Returns the highest ratio of any traffic rate to its split threshold. A value above 1 calls
+    /// for a split.
     fn heat(&self, rates: Traffic<f64>) -> f64 {
         let ratios = rates.into_iter().zip(self.split_above());
         ratios.map(|(rate, above)| rate / above).fold(0.0, f64::max)
@@ -91,10 +95,10 @@ impl Policy {
         (rates.into_iter().zip(self.merge_below())).all(|(rate, below)| rate < below)
     }
 
-    /// Checks that the values agree with each other.
+    /// Checks that the policy's values are consistent with each other.
     ///
     /// # Errors
-    /// Which do not.
+    /// Returns a message that names the inconsistent values.
     pub fn check(&self) -> Result<(), String> {
         let (least, most) = (self.min_segments, self.max_segments);
         if least < 1 || most < least || most > MAX_ACTIVE as u64 {
@@ -119,38 +123,41 @@ impl Policy {
     }
 }
 
-/// The members of a topic's largest groups.
+/// The member counts of a topic's largest consumer groups.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct GroupSizes {
-    /// Of stream consumers, which can share a segment.
+    /// The size of the largest group of stream consumers, which can share a segment.
     pub stream: usize,
-    /// Of checkpoint consumers, which cannot.
+    /// The size of the largest group of checkpoint consumers, which cannot share a segment.
     pub checkpoint: usize,
 }
 
-/// What is known of an active segment's load.
+/// The sampled traffic of an active segment.
 #[derive(Copy, Clone, Debug)]
 struct Load {
     counts: Traffic<u64>,
     at_ms: u64,
-    /// Between the last two samples.
+    /// The traffic per second between the last two samples.
     rates: Option<Traffic<f64>>,
     cold_since: Option<u64>,
 }
 
-/// Follows the load of one topic, and proposes changes. Its times are milliseconds since the Unix epoch.
+/// Tracks the load of one scalable topic, and proposes layout changes. Times are milliseconds since
+/// the Unix epoch.
 #[derive(Debug, Default)]
 pub struct Scaler {
     loads: BTreeMap<u64, Load>,
 }
 
-/// A clock that was set back ends the wait too, or that would last until it has caught up.
+/// Returns whether `seconds` have passed since `since_ms`. A backward clock jump also counts, or
+/// the wait would last until the clock caught up.
 fn has_passed(seconds: u64, since_ms: u64, now_ms: u64) -> bool {
     now_ms.abs_diff(since_ms) >= seconds.saturating_mul(1000)
 }
 
 impl Scaler {
-    /// Takes the counters of all active segments, by id. A counter that has fallen has begun again at 0.
+    /// Records the traffic counters of all active segments, by segment id. A counter that has
+    /// decreased is assumed to have restarted at 0.
     pub fn sample(
         &mut self,
         policy: &Policy,
@@ -183,7 +190,7 @@ impl Scaler {
         }
     }
 
-    /// Notes new segments, so that their first sample gives a rate.
+    /// Registers new segments with zero counters, so that their first sample already yields a rate.
     pub fn begin(&mut self, ids: impl Iterator<Item = u64>, now_ms: u64) {
         let load = Load {
             counts: [0; 4],
@@ -194,7 +201,8 @@ impl Scaler {
         self.loads.extend(ids.map(|id| (id, load)));
     }
 
-    /// The change that the samples and the groups call for, if any.
+    /// Returns the layout change that the sampled load and the consumer group sizes call for, if
+    /// any.
     pub fn propose(
         &self,
         topic: &ScalableTopic,
@@ -247,7 +255,8 @@ impl Scaler {
         hottest.map(|(_, id)| Change::Split(id))
     }
 
-    /// The narrowest pair of neighbours that has been cold for long enough, and would not be split again.
+    /// Proposes merging the narrowest pair of adjacent segments that has had low traffic for long
+    /// enough, and would not be split again.
     fn merge(
         &self,
         topic: &ScalableTopic,
@@ -279,7 +288,8 @@ impl Scaler {
     }
 }
 
-/// Makes room for the stream consumers that have no bucket, in the segment whose buckets have the most keys.
+/// Proposes more key buckets for stream consumers that have none, in the segment whose buckets
+/// cover the widest hash range.
 fn rebucket(active: &[&Segment], groups: GroupSizes) -> Option<Change> {
     let buckets: u32 = active.iter().map(|it| it.buckets).sum();
     let missing = (groups.stream as u32)
@@ -291,7 +301,8 @@ fn rebucket(active: &[&Segment], groups: GroupSizes) -> Option<Change> {
     Some(Change::Rebucket(segment.id, wanted.min(MAX_BUCKETS)))
 }
 
-/// The most merges on a way to each segment from one of its ancestors that still exist.
+/// Returns, for each segment, the maximum number of merges on a path from any of its remaining
+/// ancestors.
 fn merges_in_lineage(topic: &ScalableTopic) -> BTreeMap<u64, u64> {
     let mut depths = BTreeMap::new();
     for segment in topic.segments() {

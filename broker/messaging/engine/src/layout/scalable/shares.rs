@@ -1,6 +1,7 @@
-//! Which member of a group reads which segments of a scalable topic.
+//! Assigns the segments of a scalable topic to the members of a consumer group.
 //!
-//! The shares follow from the metadata and the number of members alone, so all brokers of a cluster agree on them.
+//! The assignment depends only on the metadata and the number of members, so all brokers of a
+//! cluster compute the same result.
 
 use std::collections::BTreeSet;
 
@@ -9,17 +10,17 @@ use vela_proto as proto;
 use super::{HASHES, ScalableTopic, Segment};
 use crate::name::TopicName;
 
-/// A segment in a member's share.
+/// One segment in a group member's assignment.
 #[derive(Clone, Eq, PartialEq, Debug)]
 pub(crate) struct Part {
     pub(crate) id: u64,
-    /// Other members read it too, each the keys of some buckets.
+    /// Whether other members also read the segment, each receiving the keys of some key buckets.
     pub(crate) is_shared: bool,
 }
 
 impl ScalableTopic {
-    /// The segments that a stream subscription may read without breaking the order of a key: those that it has not
-    /// drained, and whose ancestors it has.
+    /// Returns the segments that a stream subscription may read without breaking key order:
+    /// undrained segments whose ancestors are all drained.
     pub fn readable(&self, is_drained: impl Fn(u64) -> bool) -> Vec<&Segment> {
         let (mut unread, mut readable) = (BTreeSet::new(), Vec::new());
         for segment in &self.segments {
@@ -32,7 +33,8 @@ impl ScalableTopic {
         readable
     }
 
-    /// A share for SCALABLE_TOPIC_SUBSCRIBE_RESPONSE and SCALABLE_TOPIC_ASSIGNMENT_UPDATE.
+    /// Builds a member's assignment for SCALABLE_TOPIC_SUBSCRIBE_RESPONSE and
+    /// SCALABLE_TOPIC_ASSIGNMENT_UPDATE.
     pub(crate) fn assignment(
         &self,
         name: &TopicName,
@@ -45,7 +47,8 @@ impl ScalableTopic {
                 hash_start: segment.hashes.0.into(),
                 hash_end: segment.hashes.1.into(),
                 segment_topic: self.topic_of(name, segment).to_string(),
-                // Each member names all buckets, and the subscription deals them out.
+                // Each member lists all key buckets, and the subscription distributes them among
+                // the members.
                 bucket_ranges: match part.is_shared {
                     true => bucket_ranges(segment),
                     false => Vec::new(),
@@ -69,8 +72,8 @@ fn bucket_ranges(segment: &Segment) -> Vec<proto::IntRange> {
     starts.zip(ends).map(range).collect()
 }
 
-/// The share of each of so many members. Segments are dealt out in the order of their hashes. With `by_bucket`, further
-/// members share the segments that have buckets to spare; those beyond get nothing.
+/// Distributes the segments over `members` group members in hash order. With `by_bucket`, surplus
+/// members share segments that have spare key buckets; any remaining members get nothing.
 pub(crate) fn deal(mut segments: Vec<&Segment>, members: usize, by_bucket: bool) -> Vec<Vec<Part>> {
     segments.sort_unstable_by_key(|it| (it.hashes, it.id));
     let mut places = Vec::from_iter(segments.iter().map(|it| it.id));

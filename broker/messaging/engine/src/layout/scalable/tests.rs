@@ -18,7 +18,7 @@ fn ids(segments: &[&Segment]) -> Vec<u64> {
     segments.iter().map(|it| it.id).collect()
 }
 
-/// A layout after changes of the active segments with these ranks.
+/// Generates a layout by applying random changes to randomly chosen active segments.
 fn history() -> impl Strategy<Value = ScalableTopic> {
     let steps = prop::collection::vec((0..3_u8, any::<usize>()), 0..30);
     (any::<bool>(), 1..5_u32, steps).prop_map(|(is_migrated, count, steps)| {
@@ -59,7 +59,8 @@ proptest! {
         prop_assert!(prost::Message::encoded_len(&topic.dag(&name)) <= topic.frame_bytes(&name));
     }
 
-    /// Segments are drained in any order that the group is given, and deleted as soon as they may be.
+    /// Drains the assigned segments in arbitrary order, and deletes each segment as soon as that is
+    /// allowed.
     #[test]
     fn a_group_reads_no_hash_while_an_older_segment_has_it_unread(mut topic in history(), picks in any::<[usize; 128]>()) {
         let mut drained = BTreeSet::new();
@@ -273,7 +274,7 @@ fn more_consumers_get_buckets_on_a_quiet_topic_and_segments_on_a_busy_one() {
     assert_eq!(scaled.run(10, 10), []);
     scaled.groups.stream = 5;
     assert_eq!(scaled.run(10, 10), [Change::Rebucket(0, 8)]);
-    // The children are below the threshold for a merge, but together they would be split again.
+    // Each child segment is below the merge threshold, but the merged segment would be split again.
     assert_eq!(scaled.run(60, 1_500), [Change::Split(1)]);
     scaled.groups = GroupSizes {
         stream: 0,

@@ -8,8 +8,9 @@ use serde_json::Value;
 use super::resolve::MAX_DEPTH;
 use super::{Avro, Field, Kind};
 
-/// `left` is the number of steps that may be taken, and is reduced by those that were. A record's default can consist
-/// of the defaults of its fields, so a short one can stand for a huge or an endless value: that is not valid.
+/// Returns whether a field's default is valid for its type. `left` is the remaining budget of
+/// steps. A record's default can consist of its fields' defaults, so a short default can expand to
+/// a huge or infinite value, which is invalid.
 pub(super) fn is_valid(avro: &Avro, field: &Field, left: &mut usize) -> bool {
     Checker { avro, left }.default(field, 0)
 }
@@ -20,7 +21,7 @@ struct Checker<'a> {
 }
 
 impl Checker<'_> {
-    /// False when the budget is used up.
+    /// Deducts `steps` from the budget. Returns `false` once the budget is exhausted.
     fn spend(&mut self, steps: usize) -> bool {
         *self.left = self.left.saturating_sub(steps);
         *self.left > 0

@@ -18,11 +18,11 @@ use serde_json::{Map, Value, json};
 pub use self::resolve::can_read;
 pub use self::resolve::{Comparison, can_read_within};
 
-/// Types that one schema may hold, counting named types and each use of another.
+/// Maximum number of types in one schema, counting named types and each use of an unnamed type.
 pub(super) const MAX_NODES: usize = 20_000;
-/// Bytes of a name, its namespace included.
+/// Maximum length of a name including its namespace, in bytes.
 const MAX_NAME: usize = 4096;
-/// Bytes of all full names of one schema.
+/// Maximum total length of all full names in one schema, in bytes.
 const MAX_NAMES: usize = 8 << 20;
 
 /// Why a text is not an Avro schema, or two schemas are incompatible.
@@ -42,7 +42,7 @@ pub struct Avro {
 #[derive(Debug, Clone)]
 struct Node {
     kind: Kind,
-    /// Attributes that Avro gives no meaning, and logical types.
+    /// Attributes that have no meaning in Avro itself, and logical types.
     properties: Map<String, Value>,
 }
 
@@ -87,17 +87,18 @@ struct Field {
 }
 
 impl Avro {
-    /// Parses a definition, also one with a [violation](Avro::violation), which stored schemas may have.
+    /// Parses a schema definition. Accepts definitions with a [violation](Avro::violation), which
+    /// stored schemas may have.
     ///
     /// # Errors
-    /// The text is not JSON or not an Avro definition: unknown types, missing attributes, names with two different
-    /// definitions or none, a union in a union, or more than 20,000 types.
+    /// The text is not JSON or not an Avro definition: unknown types, missing attributes, names
+    /// with two different definitions or none, a union in a union, or more than 20,000 types.
     pub fn parse(text: &[u8]) -> Result<Avro, AvroError> {
         parse::parse(text)
     }
 
-    /// Why Avro's Java parser refuses the definition although its meaning is clear, if it does. Java clients cannot use
-    /// such a schema.
+    /// Returns the reason why Avro's Java parser would reject this otherwise unambiguous
+    /// definition, if any. Java clients cannot use such a schema.
     pub fn violation(&self) -> Option<&AvroError> {
         self.violation.as_ref()
     }

@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 use super::{Avro, AvroError, Field, Kind, MAX_NAME, MAX_NAMES, MAX_NODES, Node, strict};
 use crate::schema::json;
 
-/// Attributes of a type that have a meaning of their own.
+/// The reserved attribute names of an Avro type.
 const TYPE_WORDS: [&str; 11] = [
     "type",
     "name",
@@ -21,7 +21,7 @@ const TYPE_WORDS: [&str; 11] = [
     "values",
     "default",
 ];
-/// Attributes of a field that have a meaning of their own.
+/// The reserved attribute names of an Avro field.
 const FIELD_WORDS: [&str; 6] = ["name", "type", "doc", "aliases", "default", "order"];
 
 struct Parser {
@@ -29,9 +29,9 @@ struct Parser {
     names: BTreeMap<String, usize>,
     /// Forward references: their node, the name, and the enclosing namespace.
     open: Vec<(usize, String, String)>,
-    /// Bytes of full names so far.
+    /// Total length of the full names parsed so far, in bytes.
     name_bytes: usize,
-    /// Further definitions of a name, each with the node of the first one.
+    /// Maps the node of each repeated definition of a name to the node of its first definition.
     repeated: BTreeMap<usize, usize>,
     violation: Option<AvroError>,
 }
@@ -146,7 +146,7 @@ impl Parser {
         Ok(self.nodes.len() - 1)
     }
 
-    /// Keeps the first violation. Later checks are not run.
+    /// Runs `check` and records its violation, unless an earlier violation was already recorded.
     fn note(&mut self, check: impl FnOnce() -> Result<(), AvroError>) {
         if self.violation.is_none() {
             self.violation = check().err();
@@ -173,7 +173,8 @@ impl Parser {
             .copied()
     }
 
-    /// Counts a full name: namespaces are inherited, so a short text may mean long names, many times.
+    /// Charges a full name against the size limits. Namespaces are inherited, so a short definition
+    /// can expand to many long names.
     fn take_name(&mut self, bytes: usize) -> Result<(), AvroError> {
         self.name_bytes = self.name_bytes.saturating_add(bytes);
         if bytes > MAX_NAME {
@@ -189,7 +190,7 @@ impl Parser {
         Ok(())
     }
 
-    /// Full name, its namespace, and aliases with their namespaces.
+    /// Returns a named type's full name, its namespace, and its fully qualified aliases.
     fn names(
         &mut self,
         object: &Map<String, Value>,
@@ -433,7 +434,8 @@ fn full_name(name: &str, namespace: &str) -> String {
     }
 }
 
-/// `$` counts as a letter, as in Pulsar since 4.2: Java has it in the names of nested classes.
+/// Checks an Avro name. `$` counts as a letter, as in Pulsar since 4.2, because Java uses it in the
+/// names of nested classes.
 pub(super) fn check_name(name: &str) -> Result<(), AvroError> {
     let mark = |c| c == '_' || c == '$';
     let mut chars = name.chars();

@@ -5,18 +5,21 @@ use serde_json::{Map, Value, json};
 use super::encode::label;
 use super::{Avro, AvroError, Kind};
 
-/// Memory that a decoded value may take, by estimate. A few bytes can stand for any number of empty items.
+/// Maximum estimated memory of a decoded value, in bytes. A limit is needed because a few input
+/// bytes can encode any number of empty items.
 const DECODED_MAX: usize = 4 << 20;
-/// The estimate for each value, and for the first allocation of each array and object, without texts.
+/// Estimated bytes of each decoded value, and of the first allocation of each array and object,
+/// excluding strings.
 const VALUE_BYTES: usize = 64;
 const ARRAY_BYTES: usize = 128;
 const OBJECT_BYTES: usize = 640;
-/// A type may contain itself, and the decoder is recursive.
+/// Maximum nesting depth when decoding. A limit is needed because a type may contain itself, and
+/// the decoder is recursive.
 const DEPTH: usize = 32;
 
 impl Avro {
-    /// The binary encoding of a value. It takes the first branch of a union that is not `null`, and an `int` beyond
-    /// the range becomes the nearest one.
+    /// Encodes a plain JSON value in Avro's binary encoding. A union uses its first branch that is
+    /// not `null`, and an out-of-range `int` is clamped.
     ///
     /// # Errors
     /// The value does not fit the schema.
@@ -55,10 +58,11 @@ impl Avro {
         }
     }
 
-    /// The value that was written with this schema.
+    /// Decodes Avro binary data that was written with this schema into plain JSON.
     ///
     /// # Errors
-    /// The bytes do not fit the schema, or the value is deeper than 32 types or takes more than 4 MiB.
+    /// The bytes do not fit the schema, or the value is deeper than 32 types or takes more than 4
+    /// MiB.
     pub fn decode_plain(&self, bytes: &[u8]) -> Result<Value, AvroError> {
         let mut decoder = Decoder {
             schema: self,
@@ -77,7 +81,7 @@ impl Avro {
 struct Decoder<'a> {
     schema: &'a Avro,
     rest: &'a [u8],
-    /// What is left of [`DECODED_MAX`].
+    /// The remaining memory budget in bytes, out of [`DECODED_MAX`].
     room: usize,
 }
 
@@ -163,7 +167,8 @@ impl<'a> Decoder<'a> {
         usize::try_from(self.long()?).ok()
     }
 
-    /// Each byte may take two in a text.
+    /// Decodes `length` bytes as a Latin-1 string. The bytes are charged twice, because each may
+    /// need two bytes in UTF-8.
     fn latin1(&mut self, length: usize) -> Option<Value> {
         self.charge(length)?;
         let bytes = self.take(length)?.iter().copied();

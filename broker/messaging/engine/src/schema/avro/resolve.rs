@@ -14,22 +14,23 @@ pub(super) const MAX_PAIRS: usize = 200_000;
 /// The deepest nesting of types that a comparison follows.
 pub(super) const MAX_DEPTH: usize = 400;
 
-/// What the comparisons of one schema with others share.
+/// The work budget and options shared by all comparisons of one schema with other schemas.
 #[derive(Copy, Clone, Debug)]
 pub struct Comparison {
-    /// Pairs of types that may still be visited.
+    /// Number of type pairs that may still be visited.
     left: usize,
     /// Whether the default of a field that the writer lacks must be a value of the field's type.
     check_defaults: bool,
 }
 
 impl Comparison {
-    /// For a new schema.
+    /// The comparison for a new schema, which also validates field defaults.
     pub const STRICT: Comparison = Comparison {
         left: MAX_PAIRS,
         check_defaults: true,
     };
-    /// For a stored schema, which may have been accepted with any defaults.
+    /// The comparison for a stored schema, which skips validating field defaults because it may
+    /// have been accepted with invalid ones.
     pub const ANY_DEFAULTS: Comparison = Comparison {
         check_defaults: false,
         ..Self::STRICT
@@ -43,7 +44,7 @@ struct Resolver<'a> {
     seen: BTreeSet<(usize, usize)>,
     /// Whether pairs of records match shallowly. Pairs in progress count as matching.
     alike: BTreeMap<(usize, usize), bool>,
-    /// Pairs of records: whether they are equivalent.
+    /// Cached results of whether pairs of records are equivalent.
     equal: BTreeMap<(usize, usize), bool>,
     left: usize,
     check_defaults: bool,
@@ -59,10 +60,10 @@ pub fn can_read(writer: &Avro, reader: &Avro) -> Result<(), AvroError> {
     can_read_within(writer, reader, &mut { Comparison::STRICT })
 }
 
-/// Like [`can_read`], as one part of a comparison.
+/// Like [`can_read`], but uses the budget and options of a shared `comparison`.
 ///
 /// # Errors
-/// Why `reader` cannot read what `writer` wrote.
+/// Returns the reason why `reader` cannot read data written with `writer`.
 pub fn can_read_within(
     writer: &Avro,
     reader: &Avro,
@@ -109,7 +110,8 @@ impl Resolver<'_> {
         false
     }
 
-    /// Takes one step; false when there were too many.
+    /// Charges one step to the comparison budget. Returns `false` if the budget or the maximum
+    /// depth is exceeded.
     fn step(&mut self, depth: usize) -> bool {
         self.left = self.left.saturating_sub(1);
         if self.left == 0 || depth > MAX_DEPTH {
@@ -172,13 +174,15 @@ impl Resolver<'_> {
         }
     }
 
-    /// The reader's fields that the writer lacks take their defaults, so those must be values of their types.
+    /// Checks the defaults of the reader's fields that the writer lacks. Those fields take their
+    /// defaults, so each default must be valid for its type.
     fn has_valid_defaults(&mut self, record: &str, fields: &[Field], own: &[Field]) -> bool {
         let written: BTreeSet<&str> = fields.iter().map(|f| f.name.as_str()).collect();
         for field in own.iter().filter(|f| !written.contains(f.name.as_str())) {
             if !defaults::is_valid(self.reader, field, &mut self.left) {
                 let name = &field.name;
-                // The budget may be the reason, and then `step` reports it.
+                // The default may have failed only because the budget ran out, in which case `step`
+                // reports that instead.
                 return self.step(0)
                     && self.no(|| {
                         format!("the default of the reader's field {name} of {record} is not a value of its type, and the writer does not have the field")
@@ -188,7 +192,7 @@ impl Resolver<'_> {
         true
     }
 
-    /// Two types of the same shape and the same names, namespaces left aside.
+    /// Returns whether two types have the same structure and the same names, ignoring namespaces.
     fn equivalent(&mut self, w: usize, r: usize, depth: usize) -> bool {
         if depth > MAX_DEPTH || self.left == 0 {
             return false;
@@ -312,7 +316,7 @@ impl Resolver<'_> {
     }
 }
 
-/// The types of the fields that both records have.
+/// Returns the writer's and the reader's type of each field that both records have.
 fn common(fields: &[Field], own: &[Field]) -> Vec<(usize, usize)> {
     let own: BTreeMap<&str, usize> = own.iter().map(|f| (f.name.as_str(), f.schema)).collect();
     let fields = fields.iter();
@@ -321,7 +325,8 @@ fn common(fields: &[Field], own: &[Field]) -> Vec<(usize, usize)> {
         .collect()
 }
 
-/// A field of the reader's record that the writer's lacks and that has no default.
+/// Returns a field of the reader's record that has no default and is missing from the writer's
+/// record.
 fn missing_field<'a>(w: &Kind, r: &'a Kind) -> Option<&'a str> {
     let (Kind::Record { fields, .. }, Kind::Record { fields: own, .. }) = (w, r) else {
         return None;
@@ -363,7 +368,7 @@ fn local(name: &str) -> &str {
     name.rsplit('.').next().unwrap_or(name)
 }
 
-/// A type in an error text.
+/// Formats a type for an error message.
 fn describe(kind: &Kind) -> String {
     match kind {
         Kind::Record { name, .. } | Kind::Enum { name, .. } => format!("{} {name}", kind.name()),
@@ -403,7 +408,8 @@ impl<'a> Aliases<'a> {
         (!found.types.is_empty() || !found.fields.is_empty()).then_some(found)
     }
 
-    /// The writer's schema in the reader's names.
+    /// Returns a copy of the writer's schema, with types and fields renamed according to the
+    /// reader's aliases.
     fn apply(&self, writer: &Avro) -> Avro {
         let mut renamed = writer.clone();
         for node in &mut renamed.nodes {

@@ -1,15 +1,15 @@
-//! The rules of Avro's Java parser that a definition can break and still have a clear meaning. The first broken one is
-//! the schema's [violation](super::Avro::violation).
+//! The rules of Avro's Java parser that a definition can break while still being unambiguous. The
+//! first broken rule is reported as the schema's [violation](super::Avro::violation).
 
 use serde_json::{Map, Value};
 
 use super::AvroError;
 use super::parse::{bad, check_name, short};
 
-/// The largest array of Java, in bytes.
+/// The maximum size of a `fixed` type in bytes, which is the largest array size in Java.
 const LARGEST_FIXED: u64 = i32::MAX as u64 - 8;
 
-/// The namespace and the aliases of a record, an enum or a fixed.
+/// Validates the namespace and the aliases of a record, enum or fixed type.
 pub(super) fn named_type(object: &Map<String, Value>, full_name: &str) -> Result<(), AvroError> {
     let (namespace, _) = full_name.rsplit_once('.').unwrap_or_default();
     if !namespace.is_empty() {
@@ -23,7 +23,7 @@ pub(super) fn named_type(object: &Map<String, Value>, full_name: &str) -> Result
     Ok(())
 }
 
-/// The symbols and the default of an enum.
+/// Validates the symbols and the default of an enum.
 pub(super) fn symbols(
     object: &Map<String, Value>,
     name: &str,
@@ -40,7 +40,7 @@ pub(super) fn symbols(
     }
 }
 
-/// The size of a fixed.
+/// Validates the size of a `fixed` type.
 pub(super) fn size(name: &str, size: u64) -> Result<(), AvroError> {
     if size > LARGEST_FIXED {
         return bad(format!(
@@ -50,7 +50,7 @@ pub(super) fn size(name: &str, size: u64) -> Result<(), AvroError> {
     Ok(())
 }
 
-/// The aliases and the order of a field, and text as the default of a floating-point field.
+/// Validates a field's aliases and sort order, and a string default of a floating-point field.
 pub(super) fn field(field: &Map<String, Value>, name: &str) -> Result<(), AvroError> {
     aliases(field, name)?;
     if let Some(order) = field.get("order") {
@@ -91,7 +91,7 @@ fn aliases<'a>(object: &'a Map<String, Value>, name: &str) -> Result<Vec<&'a str
     }
 }
 
-/// Decimal text that Java's `Double.parseDouble` accepts.
+/// Returns whether `text` is a decimal number that Java's `Double.parseDouble` accepts.
 fn is_java_double(text: &str) -> bool {
     let text = text.trim_ascii();
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);

@@ -8,7 +8,7 @@ fn avro(value: &Value) -> Avro {
     Avro::parse(value.to_string().as_bytes()).unwrap()
 }
 
-/// The verdicts of Apache Pulsar 5.0.1 on 621 pairs.
+/// Compares the compatibility results for 621 schema pairs with the results of Apache Pulsar 5.0.1.
 #[test]
 fn pairs_are_judged_as_apache_pulsar_judges_them() {
     let path = concat!(
@@ -197,7 +197,8 @@ fn a_symbol_twice_is_refused() {
     assert!(error.to_string().contains("twice"), "{error}");
 }
 
-/// Each of the writer's branches is searched among all of the reader's, in each field.
+/// In each field, every union branch of the writer is searched among all branches of the reader,
+/// which exhausts the budget.
 #[test]
 fn unions_of_many_branches_are_too_complex_to_compare() {
     let schema = |tag: &str, branches: usize| {
@@ -232,7 +233,8 @@ fn records_nest_up_to_the_depth_limit() {
     assert!(can_read(&deepest, &deepest).is_ok());
     let error = nested(MAX_JSON_DEPTH / 3 + 1).unwrap_err();
     assert!(error.to_string().contains("deeper than 400"), "{error}");
-    // Every level is an object: in types, in a property, and in an error text.
+    // Every nesting level is a JSON object. This covers deep nesting in types, in a property, and
+    // in an error message.
     let levels = MAX_JSON_DEPTH - 1;
     for (open, valid) in [(r#"{"type":"map","values":"#, true), (r#"{"a":"#, false)] {
         let inner = format!("{}\"int\"{}", open.repeat(levels), "}".repeat(levels));
@@ -249,7 +251,8 @@ fn records_nest_up_to_the_depth_limit() {
     }
 }
 
-/// Each record has two fields of the next one, both with the default `{}`.
+/// Each record has two fields of the next record type, both with the default `{}`, so the default's
+/// size doubles at each level.
 #[test]
 fn a_default_that_stands_for_a_huge_value_is_too_complex() {
     let doubling = |levels: usize| {

@@ -12,7 +12,7 @@ use crate::name::shard_of_stored;
 use crate::session::Connection;
 use crate::watch::{PatternError, TopicPattern, Watcher};
 
-/// The tag and the length of a name in a response, bytes.
+/// The protobuf overhead (tag and length) of one topic name in a response, in bytes.
 const NAME_HEAD: usize = 3;
 
 /// A list of topics that is being collected.
@@ -23,22 +23,23 @@ pub(super) struct Listing {
     pub(super) missing: CoreId,
     /// The names received so far; once all have arrived, those that are not yet filtered.
     pub(super) names: Vec<Arc<str>>,
-    /// The last name of each core that has more.
+    /// The last name received from each core that has more pages.
     pub(super) unfinished: Vec<Arc<str>>,
     /// The names that match the pattern.
     pub(super) matched: Vec<Arc<str>>,
-    /// The client's hash.
+    /// The hash of the topic list that the client already has.
     pub(super) hash: Option<String>,
     pub(super) answer: ListingFor,
     pub(super) scope: ListScope,
     /// The version of the routing table when the cores were asked.
     pub(super) routing: Option<u64>,
-    /// The list comes from the cluster. That may take long, so only the frames from the next list request on wait.
+    /// Whether the list is collected from the whole cluster. That may take long, so frames are
+    /// blocked only from the next list request onward.
     pub(super) of_cluster: bool,
     pub(super) charge: Charge,
-    /// How many of the matched names that is for.
+    /// Number of matched names whose memory is already covered by `charge`.
     pub(super) charged: usize,
-    /// The bytes that those take in a response.
+    /// The size of the charged names in a response, in bytes.
     pub(super) bytes: usize,
     /// A pattern beyond `subscriptionPatternMaxLength`. It is applied only if the whole list does not fit into a frame.
     pub(super) long_pattern: Option<String>,
@@ -88,8 +89,9 @@ impl Listing {
         }
     }
 
-    /// Reserves the memory of the names that have matched since the last call: each is copied into the response, and
-    /// again when that is encoded. Consumers of patterns need lists, so it is in their share.
+    /// Reserves memory for the names matched since the last call. Each name is copied into the
+    /// response, and again when that is encoded. The tenant's consumer share is charged, because
+    /// pattern consumers need topic lists.
     pub(super) fn reserve(&mut self, cx: &Context) -> Result<(), OutOfMemory> {
         if self.charged == 0 {
             let owner = Owner::consumers_of(cost::tenant_of(&self.scope.namespace));
@@ -105,7 +107,8 @@ impl Listing {
             .try_grow(new.map(|name| cost::ITEM + 3 * name.len() as u64).sum())
     }
 
-    /// True if the list has outgrown a frame, and has to begin again with its long pattern.
+    /// Switches to the overlong pattern if the unfiltered list has outgrown a frame. Returns `true`
+    /// if the listing must restart.
     pub(super) fn adopt_long_pattern(&mut self, cx: &Context) -> bool {
         let text = self
             .long_pattern

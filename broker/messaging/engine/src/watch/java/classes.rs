@@ -4,7 +4,8 @@ use regex_syntax::hir::{Class, ClassUnicode, ClassUnicodeRange, HirKind};
 
 use super::{InlineFlags, Invalid, Parsed, PatternParser, Unsupported, number};
 
-/// Characters of a range under the flags `iu`, each of which is looked up. More are unsupported.
+/// Maximum number of characters in a range under the flags `iu`, because each is case-folded
+/// individually. Wider ranges are unsupported.
 const MAX_FOLDED: usize = 1024;
 
 /// A part of a class. Only a character can begin or end a range.
@@ -38,7 +39,8 @@ pub(super) fn dot(flags: InlineFlags) -> ClassUnicode {
     class
 }
 
-/// The characters from `first` to `last`. Without the flag `u`, only ASCII has other cases.
+/// Returns the class of characters from `first` to `last`. Without the flag `u`, case-insensitive
+/// matching applies only to ASCII.
 pub(super) fn range(first: char, last: char, flags: InlineFlags) -> Parsed<ClassUnicode> {
     let mut class = class_of(&[(first, last)]);
     if flags.ignores_case && flags.unicode_case {
@@ -56,7 +58,7 @@ pub(super) fn range(first: char, last: char, flags: InlineFlags) -> Parsed<Class
     Ok(class)
 }
 
-/// A class in the dialect of `regex-syntax`, which has the tables of Unicode.
+/// Parses a character class in the dialect of `regex-syntax`, which provides the Unicode tables.
 fn look_up(class: &str) -> Parsed<ClassUnicode> {
     match regex_syntax::parse(class).map(|hir| hir.into_kind()) {
         Ok(HirKind::Class(Class::Unicode(class))) => Ok(class),
@@ -85,10 +87,11 @@ fn property(name: &str, flags: InlineFlags) -> Parsed<ClassUnicode> {
 }
 
 impl PatternParser<'_> {
-    /// What follows a `[`.
+    /// Parses a character class, starting after its opening `[`.
     pub(super) fn class(&mut self) -> Parsed<ClassUnicode> {
         let is_negated = self.eat("^");
-        // Where an operand is missing or there are three, the releases of Java disagree.
+        // Java releases disagree about a `&&` with a missing operand or with three operands, so
+        // those are unsupported.
         let odd = Unsupported("a class with && that has not just two operands, or a further &");
         let (mut left, mut items) = (None, None::<ClassUnicode>);
         // A `]` at the start is a literal.
@@ -112,7 +115,7 @@ impl PatternParser<'_> {
         Ok(class)
     }
 
-    /// An inner class, a range, or a single item.
+    /// Parses one member of a character class: a nested class, a range, or a single item.
     fn class_member(&mut self) -> Parsed<ClassUnicode> {
         if self.eat("[:") {
             return Err(Unsupported(
@@ -137,14 +140,15 @@ impl PatternParser<'_> {
 
     fn class_item(&mut self) -> Parsed<ClassItem> {
         match (self.eat("\\"), self.next_char()?) {
-            // Beside a `-` Java takes it for one character, and elsewhere for a set.
+            // Java treats `\v` as a single character next to a `-`, and as a set of characters
+            // elsewhere.
             (true, 'v') => Err(Unsupported(r"\v within a class")),
             (true, sign) => self.escape(sign),
             (false, literal) => Ok(ClassItem::Character(literal)),
         }
     }
 
-    /// What follows a `\` and its `sign`.
+    /// Parses an escape sequence. `sign` is the character after the backslash.
     pub(super) fn escape(&mut self, sign: char) -> Parsed<ClassItem> {
         let mut class = match sign.to_ascii_lowercase() {
             'd' => look_up("[0-9]"),

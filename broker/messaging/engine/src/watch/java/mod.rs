@@ -1,7 +1,8 @@
 //! Translates the dialect of `java.util.regex` into that of the crates `regex` and `fancy-regex`.
 //!
-//! The result has no flags and no named classes, since those mean something else there. Where Java's
-//! answer depends on how its matcher is built, a pattern is unsupported rather than approximated.
+//! The result has no flags and no named classes, because their meaning differs between the
+//! dialects. Where Java's result depends on its matcher's implementation, a pattern is rejected as
+//! unsupported rather than approximated.
 
 mod classes;
 
@@ -9,15 +10,17 @@ use regex_syntax::hir::ClassUnicode;
 
 use super::PatternError::{self, Invalid, Unsupported};
 
-/// Groups and classes within each other. A deeper pattern is unsupported.
+/// Maximum nesting depth of groups and character classes. Deeper patterns are unsupported.
 const MAX_DEPTH: usize = 20;
-/// Bytes of a translation, in which classes are spelled out. A longer one is unsupported.
+/// Maximum size of a translated pattern in bytes, with all character classes expanded. Larger
+/// patterns are unsupported.
 const MAX_TRANSLATION: usize = 64 << 10;
-/// Stands in a translation wherever a matcher takes a step: before each atom, and in each round of
-/// a repetition.
+/// A placeholder in the translated pattern that marks each matcher step: before each atom, and in
+/// each iteration of a repetition.
 pub(super) const STEP: char = '\0';
 
-// The anchors that the crates lack or define otherwise, in Java's dialect.
+// Definitions, in Java's regex dialect, of the anchors that the Rust crates lack or define
+// differently.
 const LINE_START: &str = r"(?!\z)(?<![^\n\r\x85\u2028\u2029])(?!(?<=\r)\n)";
 const LINE_END: &str = r"(?!.)(?!(?<=\r)\n)";
 const LAST_LINE_END: &str = r"(?=(?:\r\n|[\n\r\x85\u2028\u2029])?\z)(?!(?<=\r)\n)";
@@ -26,7 +29,8 @@ const NO_WORD_BOUNDARY: &str = r"(?<=\w)(?=\w)|(?<!\w)(?!\w)";
 
 type Parsed<T> = Result<T, PatternError>;
 
-/// An expression that matches the texts that `Pattern.matches` accepts. It has [`STEP`]s.
+/// Translates a Java regex into an expression that matches the same texts as `Pattern.matches`. The
+/// result contains [`STEP`] markers.
 pub(super) fn translate(pattern: &str) -> Parsed<String> {
     let pattern = without_quotes(pattern);
     let mut parser = PatternParser {
@@ -77,12 +81,14 @@ struct InlineFlags {
 
 struct CaptureGroup<'a> {
     name: Option<&'a str>,
-    /// It is closed, and not within a repetition, a look-around or an atomic group. Java does not
-    /// always restore such a group when it backtracks.
+    /// Whether a back-reference may refer to the group: it is closed, and not inside a repetition,
+    /// a look-around or an atomic group. Java does not always restore such nested groups when it
+    /// backtracks.
     is_referable: bool,
 }
 
-/// The methods that translate a part of the pattern return whether that part may be empty.
+/// A parser that translates a Java regex. Methods that translate a part of the pattern return
+/// whether that part can match the empty string.
 #[derive(Default)]
 struct PatternParser<'a> {
     rest: &'a str,
@@ -91,7 +97,8 @@ struct PatternParser<'a> {
     depth: usize,
     groups: Vec<CaptureGroup<'a>>,
     has_atomic: bool,
-    /// Matchers differ in the order in which they try empty rounds, which atomic groups reveal.
+    /// Whether the pattern repeats something that can be empty. Matchers try empty iterations in
+    /// different orders, which atomic groups make observable.
     repeats_empty: bool,
 }
 
@@ -109,7 +116,7 @@ impl<'a> PatternParser<'a> {
         next.ok_or(Invalid("it ends within a group, a class or an escape"))
     }
 
-    /// Takes the text before `end`, and skips that.
+    /// Consumes and returns the text before `end`, and also consumes `end`.
     fn until(&mut self, end: char) -> Parsed<&'a str> {
         let (text, rest) = (self.rest.split_once(end)).ok_or(Invalid("a { or < is not closed"))?;
         self.rest = rest;
@@ -158,7 +165,7 @@ impl<'a> PatternParser<'a> {
         }
     }
 
-    /// An atom and its quantifier.
+    /// Translates an atom and its quantifier.
     fn piece(&mut self) -> Parsed<bool> {
         let (start, first_group) = (self.out.len(), self.groups.len());
         self.out.push(STEP);
@@ -172,7 +179,7 @@ impl<'a> PatternParser<'a> {
         let Some((least, most)) = self.quantifier()? else {
             return Ok(is_empty);
         };
-        // Java ends a repetition at its first empty round, even below the least count.
+        // Java ends a repetition at its first empty iteration, even below the minimum count.
         if is_empty && least > 1 {
             return Err(Unsupported("a counted repetition of what may be empty"));
         }
@@ -196,7 +203,7 @@ impl<'a> PatternParser<'a> {
         Ok(is_empty || least == 0)
     }
 
-    /// The least and the most rounds.
+    /// Parses an optional quantifier, and returns its minimum and maximum repetition count.
     fn quantifier(&mut self) -> Parsed<Option<(u32, Option<u32>)>> {
         for (sign, least, most) in [("?", 0, Some(1)), ("*", 0, None), ("+", 1, None)] {
             if self.eat(sign) {
@@ -258,7 +265,8 @@ impl<'a> PatternParser<'a> {
         self.anchor(&format!("(?:{})", inner.out))
     }
 
-    /// What follows a `(`. `None` if it only sets flags, which last until the enclosing group ends.
+    /// Translates a group, starting after its `(`. Returns `None` if the group only sets flags,
+    /// which last until the enclosing group ends.
     fn group(&mut self) -> Parsed<Option<bool>> {
         let (outer_flags, first_group) = (self.flags, self.groups.len());
         let special = ["?=", "?!", "?<=", "?<!", "?>"]
@@ -266,7 +274,7 @@ impl<'a> PatternParser<'a> {
             .find(|it| self.eat(it));
         let kind = match special {
             Some(kind) => kind,
-            // Pulsar takes RE2's spelling too.
+            // Pulsar also accepts RE2's `(?P<name>` syntax for named groups.
             None if self.eat("?<") || self.eat("?P<") => {
                 let name = Some(self.until('>')?);
                 self.open_capture(name)
@@ -293,7 +301,8 @@ impl<'a> PatternParser<'a> {
         Ok(Some(is_empty || special.is_some_and(|kind| kind != "?>")))
     }
 
-    /// Returns what follows the `(` in the translation, where groups have only numbers.
+    /// Registers a capture group, and returns the text that follows its `(` in the translation.
+    /// That is empty, because translated groups are only numbered.
     fn open_capture(&mut self, name: Option<&'a str>) -> &'static str {
         self.groups.push(CaptureGroup {
             name,
@@ -308,7 +317,7 @@ impl<'a> PatternParser<'a> {
         }
     }
 
-    /// Returns the `:` or `)` after the flags.
+    /// Parses inline flags, and returns the `:` or `)` that ends them.
     fn set_flags(&mut self) -> Parsed<char> {
         let mut is_on = true;
         loop {
@@ -325,7 +334,7 @@ impl<'a> PatternParser<'a> {
         }
     }
 
-    /// What follows the `\k`, or the first digit.
+    /// Translates a back-reference. `sign` is the `k` or the first digit after the backslash.
     fn back_reference(&mut self, sign: char) -> Parsed<bool> {
         let index = match sign.to_digit(10) {
             Some(mut number) => {
@@ -354,7 +363,7 @@ impl<'a> PatternParser<'a> {
     }
 }
 
-/// A number without a sign.
+/// Parses an unsigned number, rejecting a leading `+`.
 fn number(digits: &str, radix: u32) -> Option<u32> {
     (u32::from_str_radix(digits, radix).ok()).filter(|_| !digits.starts_with('+'))
 }
