@@ -1,5 +1,5 @@
-//! The driver of this client in the check with random applications.
-//! `tests/applications/driver.py` describes the requests that it reads from standard input.
+//! The Rust client's driver for the randomized application tests. `tests/applications/driver.py`
+//! describes the requests that it reads from standard input.
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
@@ -50,7 +50,8 @@ struct Letter {
     sequence: u64,
 }
 
-/// The schema of strings with bytes as its values, so that all handles have one type.
+/// A STRING schema whose values are `Bytes`, so that all producers and consumers have the same Rust
+/// type.
 struct RawText;
 
 impl Schema for RawText {
@@ -285,7 +286,8 @@ async fn send(
 }
 
 enum Source {
-    /// With the messages that it has received. A token is an index.
+    /// A consumer and the messages that it has received. Requests refer to a message by its index
+    /// (token).
     Consumer(Consumer<Bytes>, Vec<Message<Bytes>>),
     Reader(Reader<Bytes>),
 }

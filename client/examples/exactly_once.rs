@@ -1,6 +1,9 @@
-//! Gives each message of the topic `words` one message in capitals on `shouts`, even if this program is killed:
+//! Publishes each message of the topic `words` in upper case to `shouts` exactly once, even if this
+//! program is killed:
 //!
-//!     cargo run -p vela-client --example exactly_once -- pulsar://127.0.0.1:6650
+//! ```sh
+//! cargo run -p vela-client --example exactly_once -- pulsar://127.0.0.1:6650
+//! ```
 
 use std::time::Duration;
 
@@ -29,10 +32,11 @@ async fn main() -> Result<()> {
             transaction.send(&shouts, shout).await?.detach();
             transaction.ack(&words, &word).await
         };
-        // After a failed step the commit aborts.
+        // If a step has failed, `commit` aborts the transaction.
         if let Err(error) = work.await.and(transaction.commit().await) {
             eprintln!("{}: {error}", transaction.id());
-            // If the transaction was committed after all, the message is acknowledged and does not come again.
+            // If the transaction was committed despite the error, the message is already
+            // acknowledged and is not redelivered.
             words.nack(&word).await?;
         }
     }

@@ -1,11 +1,15 @@
-//! Admission: a send is charged before anything of it is queued, and its charge ends with the send itself.
+//! Admission control for sends: a send reserves memory before it is queued, and releases it when
+//! the send completes.
 //!
-//! The rules, in the order in which they matter:
-//! * The charge is the encoded payload plus [`MESSAGE_OVERHEAD`], so it bounds how many messages wait as well as their bytes.
-//! * A caller may wait for room, first come, first served, tasks and threads in one queue. The client's own tasks never wait: what
-//!   would free the room may be theirs to do. They say so by [`client_task`] and [`as_client_task`].
-//! * The [`Reservation`] goes with the message. What the caller does with the future gives nothing back.
-//! * It is dropped *before* the caller learns of the end, so that a send in the continuation finds the room.
+//! The rules, most important first:
+//! * A send is charged its encoded payload plus [`MESSAGE_OVERHEAD`], so the limit bounds the
+//!   number of pending messages as well as their bytes.
+//! * A caller may wait for memory. Tasks and threads wait in one FIFO queue. The client's internal
+//!   tasks never wait, because they may be the ones that must free the memory. [`client_task`] and
+//!   [`as_client_task`] mark them.
+//! * The [`Reservation`] stays with the message. Dropping the send's future does not release it.
+//! * The reservation is released *before* the caller is notified, so that a send issued on
+//!   completion can reuse the memory.
 
 use crate::{Error, MemoryLimit, Reservation, Result};
 use std::cell::Cell;
@@ -16,10 +20,11 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use vela_limiter::Full;
 
-/// What a message in flight costs beside its payload: metadata, places in queues, the caller's handle.
+/// Bytes charged per pending message in addition to its payload, for metadata, queue slots and the
+/// caller's handle.
 pub const MESSAGE_OVERHEAD: u64 = 1024;
 
-/// The bytes that a send of this encoded payload is charged.
+/// Returns the number of bytes charged for a send whose encoded payload has the given size.
 #[must_use]
 pub fn charge(payload: usize) -> u64 {
     u64::try_from(payload)
@@ -37,10 +42,11 @@ impl From<Full> for Error {
     }
 }
 
-/// Admits a send of a task. `may_wait` is the setting `block_if_queue_full`.
+/// Reserves memory for an asynchronous send. `may_wait` is the setting `block_if_queue_full`.
 ///
 /// # Errors
-/// [`Error::MemoryBufferIsFull`] if there is no room and it may not wait, or the client's own tasks ask.
+/// [`Error::MemoryBufferIsFull`] if the limit is reached and either `may_wait` is false or the
+/// caller is one of the client's internal tasks.
 pub async fn admit(limit: &MemoryLimit, bytes: u64, may_wait: bool) -> Result<Reservation> {
     match limit.try_reserve(bytes) {
         Ok(reservation) => Ok(reservation),
@@ -49,10 +55,11 @@ pub async fn admit(limit: &MemoryLimit, bytes: u64, may_wait: bool) -> Result<Re
     }
 }
 
-/// Admits a send of a thread: as [`admit`], but it is the thread that waits.
+/// Reserves memory for a blocking send. Like [`admit`], but blocks the calling thread.
 ///
 /// # Errors
-/// As [`admit`]; and [`Error::WouldBlock`] if there is no room and this thread runs a tokio runtime, whose tasks it would stop.
+/// As for [`admit`]. Also [`Error::WouldBlock`] if the limit is reached and this thread runs a
+/// tokio runtime, whose tasks would be blocked.
 pub fn admit_blocking(limit: &MemoryLimit, bytes: u64, may_wait: bool) -> Result<Reservation> {
     match limit.try_reserve(bytes) {
         Ok(reservation) => Ok(reservation),
@@ -64,10 +71,10 @@ pub fn admit_blocking(limit: &MemoryLimit, bytes: u64, may_wait: bool) -> Result
     }
 }
 
-/// Refuses to block where that could stand in the way of what would end it.
+/// Checks that the current thread can block without risking a deadlock.
 ///
 /// # Errors
-/// [`Error::WouldBlock`] on the client's own tasks and on the threads of a tokio runtime.
+/// [`Error::WouldBlock`] in the client's internal tasks and on the threads of a tokio runtime.
 pub fn may_block(what: &'static str) -> Result<()> {
     if in_client_task() {
         return Err(Error::WouldBlock {
@@ -92,7 +99,8 @@ impl Wake for Unpark {
     }
 }
 
-/// Parks this thread until the future is ready. It needs no runtime: for futures that only wait for others.
+/// Parks this thread until the future is ready. No runtime is entered, so the future must only wait
+/// for work done on other threads.
 pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
     let mut future = pin!(future);
     let waker = Waker::from(Arc::new(Unpark(thread::current())));
@@ -101,7 +109,8 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
         if let Poll::Ready(output) = future.as_mut().poll(&mut context) {
             return output;
         }
-        // A wake-up in between makes this return at once; one for nothing costs a poll.
+        // `park` returns immediately if the waker fired since the poll. A spurious wakeup only
+        // costs another poll.
         thread::park();
     }
 }
@@ -110,7 +119,8 @@ thread_local! {
     static DEPTH: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Whether the client itself runs this: a receipt's callback, dispatch, a retry. No send waits here.
+/// Returns whether the caller runs inside one of the client's internal tasks, such as a receipt
+/// callback, dispatch or a retry. Sends never wait for memory there.
 #[must_use]
 pub fn in_client_task() -> bool {
     DEPTH.get() > 0
@@ -131,13 +141,14 @@ impl Drop for Depth {
     }
 }
 
-/// Runs this as the client: see [`in_client_task`].
+/// Runs a closure as one of the client's internal tasks. See [`in_client_task`].
 pub fn client_task<R>(run: impl FnOnce() -> R) -> R {
     let _depth = Depth::enter();
     run()
 }
 
-/// A future whose polls run as the client: see [`in_client_task`].
+/// Wraps a future so that it is polled as one of the client's internal tasks. See
+/// [`in_client_task`].
 pub fn as_client_task<F: Future>(future: F) -> AsClientTask<F> {
     AsClientTask(Box::pin(future))
 }

@@ -1,4 +1,5 @@
-//! Who the client says it is: asked for with every connection, and again when the broker challenges (PIP-30).
+//! Authentication providers. The client requests credentials for every new connection, and again
+//! when the broker sends a challenge (PIP-30).
 
 mod cache;
 mod oauth2;
@@ -12,28 +13,29 @@ use std::future::{Future, ready};
 use std::path::PathBuf;
 use std::pin::Pin;
 
-/// The answer of an [`AuthProvider`].
+/// The future through which an [`AuthProvider`] returns its authentication data.
 pub type AuthFuture<'a> = Pin<Box<dyn Future<Output = Result<Bytes>> + Send + 'a>>;
 
 /// A method of authentication.
 pub trait AuthProvider: Send + Sync {
-    /// Its name, as brokers know it: `token`, `tls`, `basic`, …
+    /// Returns the method's name as brokers know it, such as `token`, `tls` or `basic`.
     fn method(&self) -> &str;
 
-    /// The data of a CONNECT. Asked for anew with every connection.
+    /// Returns the authentication data for a CONNECT. Called for every new connection.
     fn data(&self) -> AuthFuture<'_>;
 
-    /// The answer to an AUTH_CHALLENGE with this data. By default the data of a CONNECT: right for every method whose challenge
-    /// only says that the credentials expire.
+    /// Returns the response to an AUTH_CHALLENGE with the given data. The default returns the
+    /// CONNECT data, which suits methods that use challenges only to refresh expiring credentials.
     fn challenge(&self, _data: Bytes) -> AuthFuture<'_> {
         self.data()
     }
 
-    /// A server has refused the credentials. A provider that keeps them should get new ones.
+    /// Called when a server has rejected the credentials. A provider that caches credentials should
+    /// fetch new ones.
     fn refused(&self) {}
 }
 
-/// For a method that is chosen at run time.
+/// Allows choosing the authentication method at run time.
 impl AuthProvider for Box<dyn AuthProvider> {
     fn method(&self) -> &str {
         (**self).method()
@@ -52,7 +54,7 @@ impl AuthProvider for Box<dyn AuthProvider> {
     }
 }
 
-/// Where a token comes from.
+/// The source from which a token is read.
 enum Source {
     Text(String),
     Env(String),
@@ -60,35 +62,38 @@ enum Source {
     Call(Box<dyn Fn() -> Result<String> + Send + Sync>),
 }
 
-/// `token`: a JSON Web Token, or whatever the broker takes for one.
+/// The `token` authentication method: a JSON Web Token, or any other token that the broker accepts.
 pub struct Token(Source);
 
 impl Token {
-    /// This token.
+    /// Uses the given token.
     #[must_use]
     pub fn new(token: impl Into<String>) -> Self {
         Self(Source::Text(token.into()))
     }
 
-    /// What this environment variable holds.
+    /// Reads the token from an environment variable.
     #[must_use]
     pub fn from_env(name: impl Into<String>) -> Self {
         Self(Source::Env(name.into()))
     }
 
-    /// What this file holds, read anew each time, so that it can be renewed.
+    /// Reads the token from a file. The file is read on every use, so that the token can be
+    /// rotated.
     #[must_use]
     pub fn from_file(path: impl Into<PathBuf>) -> Self {
         Self(Source::File(path.into()))
     }
 
-    /// What this returns. It is called with every connection and may not block for long.
+    /// Gets the token from a function, which is called for every connection and must not block for
+    /// long.
     #[must_use]
     pub fn from_fn(call: impl Fn() -> Result<String> + Send + Sync + 'static) -> Self {
         Self(Source::Call(Box::new(call)))
     }
 
-    /// As Pulsar's tools write it: `token:TEXT`, `file:///PATH`, `env:NAME`, or the token itself.
+    /// Parses the notation of Pulsar's tools: `token:TEXT`, `file:///PATH`, `env:NAME`, or the
+    /// token itself.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         if let Some(token) = text.strip_prefix("token:") {
@@ -121,7 +126,7 @@ impl Token {
     }
 }
 
-/// The token that was read from `place`, which must not be empty.
+/// Checks the result of reading a token from `place`, and rejects an empty token.
 fn stored(place: fmt::Arguments<'_>, read: Result<String, impl fmt::Display>) -> Result<String> {
     let fault = match read {
         Ok(token) if token.trim().is_empty() => format!("the token's {place} is empty"),
@@ -145,7 +150,7 @@ impl AuthProvider for Token {
 }
 
 impl fmt::Debug for Token {
-    /// Never the token itself.
+    /// Formats the token's source without revealing the token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Source::Text(_) => f.write_str("Token(..)"),
@@ -156,11 +161,11 @@ impl fmt::Debug for Token {
     }
 }
 
-/// `basic`: a name and a password.
+/// The `basic` authentication method: a user name and a password.
 pub struct Basic(String);
 
 impl Basic {
-    /// This name and password.
+    /// Uses the given user name and password.
     #[must_use]
     pub fn new(name: &str, password: &str) -> Self {
         Self(format!("{name}:{password}"))
@@ -183,7 +188,8 @@ impl fmt::Debug for Basic {
     }
 }
 
-/// `tls`: the client's certificate says it all; there is no data.
+/// The `tls` authentication method. The client certificate identifies the client, so no data is
+/// sent.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tls;
 

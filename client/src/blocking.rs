@@ -1,8 +1,9 @@
-//! The client for threads: the same, but calls wait on the thread that makes them.
+//! A synchronous wrapper around the client, whose calls block the calling thread.
 //!
-//! A client of this module has a small runtime of its own, so that whatever the application's threads do, what releases memory goes on. The
-//! rules of admission are those of everybody: threads and tasks wait in one queue. A call that would have to wait on a thread of a
-//! tokio runtime, or in the client's own callbacks, fails with [`Error::WouldBlock`] instead: it could stand in the way of what it waits for.
+//! A blocking client has its own small runtime, so receipts keep releasing memory whatever the
+//! application's threads do. Admission control is the same as in the asynchronous client: threads
+//! and tasks wait for memory in one queue. A call that would block a thread of a tokio runtime, or
+//! one of the client's callbacks, could deadlock, and fails with [`Error::WouldBlock`] instead.
 
 use crate::admission::may_block;
 use crate::message::{AsMessageId, Message, Outgoing};
@@ -15,7 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// The runtime of a blocking client; it may be dropped anywhere.
+/// The tokio runtime owned by a blocking client. It shuts down in the background, so it can be
+/// dropped in an async context.
 #[derive(Debug)]
 struct Own(Option<Runtime>);
 
@@ -27,11 +29,11 @@ impl Drop for Own {
     }
 }
 
-/// Where calls are waited for.
+/// The runtime on which blocking calls run their futures.
 #[derive(Debug, Clone)]
 struct Place {
     handle: Handle,
-    /// Kept for as long as somebody needs it.
+    /// Keeps an owned runtime alive for as long as any handle uses it.
     _own: Option<Arc<Own>>,
 }
 
@@ -42,7 +44,7 @@ impl Place {
     }
 }
 
-/// A client whose calls wait on the calling thread. Clones share it.
+/// A client whose calls block the calling thread. Clones share the same client.
 #[derive(Debug, Clone)]
 pub struct Client {
     client: crate::Client,
@@ -50,10 +52,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Makes a client with a runtime of its own.
+    /// Creates a client with its own runtime.
     ///
     /// # Errors
-    /// If a setting cannot be, or there can be no threads.
+    /// If a setting is invalid, or the runtime's threads cannot be started.
     pub fn new(builder: ClientBuilder) -> Result<Self> {
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
@@ -74,7 +76,8 @@ impl Client {
         Ok(Self { client, place })
     }
 
-    /// Waits for the calls of a client that runs on this runtime, which must not be a single-threaded one that nobody runs.
+    /// Wraps an asynchronous client that runs on `runtime`. A single-threaded runtime must be
+    /// driven by another thread.
     #[must_use]
     pub fn on(client: crate::Client, runtime: Handle) -> Self {
         let place = Place {
@@ -84,7 +87,7 @@ impl Client {
         Self { client, place }
     }
 
-    /// The client itself, with its asynchronous calls and its builders.
+    /// Returns the underlying asynchronous client, which also provides the builders.
     #[must_use]
     pub fn asynchronous(&self) -> &crate::Client {
         &self.client
@@ -120,7 +123,7 @@ impl Client {
             .wait("an abort", self.client.abort_transaction(id))
     }
 
-    /// A producer of bytes with the default settings.
+    /// Creates a producer of bytes with the default settings.
     ///
     /// # Errors
     /// As [`ProducerBuilder::build`]; [`Error::WouldBlock`].
@@ -128,7 +131,7 @@ impl Client {
         self.build_producer(self.client.producer(topic))
     }
 
-    /// A producer with these settings.
+    /// Creates a producer from a builder.
     ///
     /// # Errors
     /// As [`ProducerBuilder::build`]; [`Error::WouldBlock`].
@@ -140,7 +143,7 @@ impl Client {
         })
     }
 
-    /// A consumer with these settings.
+    /// Creates a consumer from a builder.
     ///
     /// # Errors
     /// As [`ConsumerBuilder::build`]; [`Error::WouldBlock`].
@@ -152,7 +155,7 @@ impl Client {
         })
     }
 
-    /// A reader with these settings.
+    /// Creates a reader from a builder.
     ///
     /// # Errors
     /// As [`ReaderBuilder::build`]; [`Error::WouldBlock`].
@@ -165,7 +168,7 @@ impl Client {
     }
 }
 
-/// A producer whose calls wait on the calling thread. Clones are the same producer.
+/// A producer whose calls block the calling thread. Clones refer to the same producer.
 #[derive(Debug)]
 pub struct Producer<T> {
     producer: crate::Producer<T>,
@@ -191,7 +194,8 @@ impl<T: 'static> Producer<T> {
         self.producer.send_blocking(message)?.wait()
     }
 
-    /// Sends a message; waits for room only. Its receipt can be waited for by [`SendFuture::wait`].
+    /// Sends a message, blocking only while the memory limit is reached. [`SendFuture::wait`] waits
+    /// for the receipt.
     ///
     /// # Errors
     /// As [`crate::Producer::send_blocking`].
@@ -199,7 +203,7 @@ impl<T: 'static> Producer<T> {
         self.producer.send_blocking(message)
     }
 
-    /// Sends a message if there is room at once.
+    /// Sends a message if memory is available immediately, without blocking.
     ///
     /// # Errors
     /// As [`crate::Producer::try_send`].
@@ -207,7 +211,8 @@ impl<T: 'static> Producer<T> {
         self.producer.try_send(message)
     }
 
-    /// Sends a message and calls back with what became of it; waits for room only.
+    /// Sends a message and passes the result to `callback`. Blocks only while the memory limit is
+    /// reached.
     ///
     /// # Errors
     /// As [`crate::Producer::send_with`].
@@ -219,7 +224,7 @@ impl<T: 'static> Producer<T> {
         self.producer.send_with(message, callback)
     }
 
-    /// Waits until all that was sent has come to its end.
+    /// Waits until all pending sends have succeeded or failed.
     ///
     /// # Errors
     /// As [`crate::Producer::flush`]; [`Error::WouldBlock`].
@@ -227,7 +232,7 @@ impl<T: 'static> Producer<T> {
         self.place.wait("a flush", self.producer.flush())
     }
 
-    /// Waits for what was sent, then closes the producer.
+    /// Waits for the pending sends, then closes the producer.
     ///
     /// # Errors
     /// As [`crate::Producer::close`]; [`Error::WouldBlock`].
@@ -235,14 +240,14 @@ impl<T: 'static> Producer<T> {
         self.place.wait("closing a producer", self.producer.close())
     }
 
-    /// The producer itself, with its asynchronous calls.
+    /// Returns the underlying asynchronous producer.
     #[must_use]
     pub fn asynchronous(&self) -> &crate::Producer<T> {
         &self.producer
     }
 }
 
-/// A transaction whose calls wait on the calling thread. Clones are the same transaction.
+/// A transaction whose calls block the calling thread. Clones refer to the same transaction.
 #[derive(Debug, Clone)]
 pub struct Transaction {
     transaction: crate::Transaction,
@@ -250,13 +255,13 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Its id.
+    /// Returns the transaction's id.
     #[must_use]
     pub fn id(&self) -> TransactionId {
         self.transaction.id()
     }
 
-    /// Sends a message, and does not wait for its receipt.
+    /// Sends a message in this transaction, without waiting for its receipt.
     ///
     /// # Errors
     /// As [`crate::Transaction::send`]; [`Error::WouldBlock`].
@@ -271,7 +276,7 @@ impl Transaction {
         )
     }
 
-    /// Acknowledges a message at the commit.
+    /// Acknowledges a message in this transaction. The acknowledgment takes effect on commit.
     ///
     /// # Errors
     /// As [`crate::Transaction::ack`]; [`Error::WouldBlock`].
@@ -282,7 +287,8 @@ impl Transaction {
         )
     }
 
-    /// Acknowledges a message and all before it at the commit.
+    /// Acknowledges a message and all earlier messages in this transaction. The acknowledgment
+    /// takes effect on commit.
     ///
     /// # Errors
     /// As [`crate::Transaction::ack_cumulative`]; [`Error::WouldBlock`].
@@ -313,7 +319,7 @@ impl Transaction {
         self.place.wait("a commit", self.transaction.commit())
     }
 
-    /// Aborts.
+    /// Aborts the transaction.
     ///
     /// # Errors
     /// As [`crate::Transaction::abort`]; [`Error::WouldBlock`].
@@ -322,7 +328,7 @@ impl Transaction {
     }
 }
 
-/// A consumer whose calls wait on the calling thread. Clones are the same consumer.
+/// A consumer whose calls block the calling thread. Clones refer to the same consumer.
 #[derive(Debug)]
 pub struct Consumer<T> {
     consumer: crate::Consumer<T>,
@@ -339,7 +345,7 @@ impl<T> Clone for Consumer<T> {
 }
 
 impl<T: 'static> Consumer<T> {
-    /// The next message.
+    /// Waits for the next message.
     ///
     /// # Errors
     /// As [`crate::Consumer::receive`]; [`Error::WouldBlock`].
@@ -347,7 +353,7 @@ impl<T: 'static> Consumer<T> {
         self.place.wait("receiving", self.consumer.receive())
     }
 
-    /// The next message, or none if none comes for this long.
+    /// Waits for the next message. Returns `None` if no message arrives within `patience`.
     ///
     /// # Errors
     /// As [`Consumer::receive`].
@@ -373,7 +379,7 @@ impl<T: 'static> Consumer<T> {
             .wait("acknowledging", self.consumer.ack_cumulative(message))
     }
 
-    /// Asks for a message again, after a while.
+    /// Negatively acknowledges a message, so that it is redelivered after a delay.
     ///
     /// # Errors
     /// As [`crate::Consumer::nack`]; [`Error::WouldBlock`].
@@ -382,7 +388,7 @@ impl<T: 'static> Consumer<T> {
             .wait("a negative acknowledgement", self.consumer.nack(message))
     }
 
-    /// Goes on elsewhere.
+    /// Moves the subscription to another position.
     ///
     /// # Errors
     /// As [`crate::Consumer::seek`]; [`Error::WouldBlock`].
@@ -407,14 +413,14 @@ impl<T: 'static> Consumer<T> {
         self.place.wait("closing a consumer", self.consumer.close())
     }
 
-    /// The consumer itself, with its asynchronous calls.
+    /// Returns the underlying asynchronous consumer.
     #[must_use]
     pub fn asynchronous(&self) -> &crate::Consumer<T> {
         &self.consumer
     }
 }
 
-/// A reader whose calls wait on the calling thread.
+/// A reader whose calls block the calling thread.
 #[derive(Debug)]
 pub struct Reader<T> {
     reader: crate::Reader<T>,
@@ -422,7 +428,7 @@ pub struct Reader<T> {
 }
 
 impl<T: 'static> Reader<T> {
-    /// The next message.
+    /// Waits for the next message.
     ///
     /// # Errors
     /// As [`crate::Reader::next`]; [`Error::WouldBlock`].
@@ -430,7 +436,7 @@ impl<T: 'static> Reader<T> {
         self.place.wait("reading", self.reader.next())
     }
 
-    /// The next message, or none if none comes for this long.
+    /// Waits for the next message. Returns `None` if no message arrives within `patience`.
     ///
     /// # Errors
     /// As [`Reader::read`].
@@ -439,7 +445,7 @@ impl<T: 'static> Reader<T> {
             .wait("reading", within(patience, self.reader.next()))
     }
 
-    /// Whether there is a message that was not read.
+    /// Returns whether the topic has a message that this reader has not read.
     ///
     /// # Errors
     /// As [`crate::Reader::has_message_available`]; [`Error::WouldBlock`].
@@ -456,7 +462,7 @@ impl<T: 'static> Reader<T> {
         self.place.wait("closing a reader", self.reader.close())
     }
 
-    /// The reader itself, with its asynchronous calls.
+    /// Returns the underlying asynchronous reader.
     #[must_use]
     pub fn asynchronous(&mut self) -> &mut crate::Reader<T> {
         &mut self.reader

@@ -1,4 +1,4 @@
-//! How consumers are made.
+//! [`ConsumerBuilder`], which configures and creates consumers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,12 +22,13 @@ use crate::queue::add_topic;
 use crate::schema::Schema;
 use crate::topic::TopicName;
 
-/// Times a message is sent to the retry topic if nothing is said of dead letters.
+/// Default maximum number of times that a message is sent to the retry topic, if no dead letter
+/// policy is set.
 const DEFAULT_RECONSUME_TIMES: u32 = 16;
 
-/// A topic, or several.
+/// Conversion of one topic name or a collection of names into a list of topics.
 pub trait IntoTopics {
-    /// Their names.
+    /// Returns the topic names.
     fn into_topics(self) -> Vec<String>;
 }
 
@@ -61,7 +62,7 @@ impl<S: Into<String>> IntoTopics for Vec<S> {
     }
 }
 
-/// What does not depend on the schema.
+/// The settings of a [`ConsumerBuilder`] that do not depend on the schema's value type.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) config: ConsumerConfig,
@@ -106,7 +107,7 @@ impl<T: 'static> ConsumerBuilder<T> {
         self
     }
 
-    /// How bytes become values, and what the broker is told about it.
+    /// Sets the schema, which decodes payloads and is announced to the broker.
     #[must_use]
     pub fn schema<S: Schema>(self, schema: S) -> ConsumerBuilder<S::Value> {
         ConsumerBuilder {
@@ -132,28 +133,32 @@ impl<T: 'static> ConsumerBuilder<T> {
         self
     }
 
-    /// Consumes all topics of a namespace whose names match: `tenant/namespace/regular expression`. Instead of topics.
+    /// Subscribes to all topics of a namespace whose names match
+    /// `tenant/namespace/regular expression`, instead of to named topics.
     #[must_use]
     pub fn pattern(mut self, pattern: impl Into<String>) -> Self {
         self.settings.pattern = Some(pattern.into());
         self
     }
 
-    /// Which topics a pattern is over. Persistent ones if not set.
+    /// Sets whether a pattern matches persistent topics, non-persistent topics or both. Default:
+    /// persistent topics.
     #[must_use]
     pub fn regex_subscription_mode(mut self, mode: RegexSubscriptionMode) -> Self {
         self.settings.regex_mode = mode;
         self
     }
 
-    /// How often the broker is asked for topics that match, beside watching them. 60 s if not set.
+    /// Sets how often the broker is polled for matching topics, in addition to the topic list
+    /// watcher. Default: 60 s.
     #[must_use]
     pub fn pattern_auto_discovery_period(mut self, period: Duration) -> Self {
         self.settings.discovery_period = period;
         self
     }
 
-    /// How often the broker is asked for new partitions; `None`: never. 60 s if not set.
+    /// Sets how often the broker is polled for new partitions. `None` disables polling. Default: 60
+    /// s.
     #[must_use]
     pub fn auto_update_partitions(mut self, interval: Option<Duration>) -> Self {
         self.settings.auto_update_partitions = interval;
@@ -167,13 +172,13 @@ impl<T: 'static> ConsumerBuilder<T> {
         self.set(|config| config.subscription = name)
     }
 
-    /// How the subscription shares its messages among its consumers. Exclusive if not set.
+    /// Sets the subscription type. Default: Exclusive.
     #[must_use]
     pub fn subscription_type(self, kind: SubscriptionType) -> Self {
         self.set(|config| config.subscription_type = kind)
     }
 
-    /// Where the subscription begins if it is new. Behind the last message if not set.
+    /// Sets the position at which a new subscription starts. Default: after the last message.
     #[must_use]
     pub fn subscription_initial_position(self, position: InitialPosition) -> Self {
         self.set(|config| {
@@ -190,156 +195,168 @@ impl<T: 'static> ConsumerBuilder<T> {
         self.set(|config| (config.durable, config.start) = (false, start))
     }
 
-    /// A property stored with the subscription if it is new.
+    /// Adds a subscription property, which is stored only if the subscription is new.
     #[must_use]
     pub fn subscription_property(self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let pair = pair(name, value);
         self.set(|config| config.subscription_properties.push(pair))
     }
 
-    /// Whether the subscription's position is copied to other clusters.
+    /// Sets whether the subscription's position is replicated to other clusters.
     #[must_use]
     pub fn replicate_subscription_state(self, replicate: bool) -> Self {
         self.set(|config| config.replicate_subscription_state = Some(replicate))
     }
 
-    /// Name of the consumer. The broker chooses if not set.
+    /// Sets the consumer's name. By default the broker chooses a name.
     #[must_use]
     pub fn consumer_name(self, name: impl Into<String>) -> Self {
         let name = name.into();
         self.set(|config| config.consumer_name = Some(name))
     }
 
-    /// Consumers of the lowest level are served first. 0 if not set.
+    /// Sets the priority level. Consumers with the lowest level are served first. Default: 0.
     #[must_use]
     pub fn priority_level(self, level: i32) -> Self {
         self.set(|config| config.priority_level = level)
     }
 
-    /// A property of the consumer, shown in the broker's statistics.
+    /// Adds a consumer property, which is shown in the broker's statistics.
     #[must_use]
     pub fn property(self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let pair = pair(name, value);
         self.set(|config| config.properties.push(pair))
     }
 
-    /// How keys are given to the consumers of a Key_Shared subscription.
+    /// Sets how keys are assigned to the consumers of a Key_Shared subscription.
     #[must_use]
     pub fn key_shared_policy(self, policy: KeySharedPolicy) -> Self {
         self.set(|config| config.key_shared = Some(policy))
     }
 
-    /// Messages the broker may send ahead, for each topic and partition; 0: one for each call of `receive`. 1000 if not set.
+    /// Sets the number of messages to prefetch per topic or partition. With 0, each call of
+    /// `receive` requests one message. Default: 1000.
     #[must_use]
     pub fn receiver_queue_size(self, messages: u32) -> Self {
         self.set(|config| config.receiver_queue_size = messages)
     }
 
-    /// Messages that may be sent ahead for all topics and partitions together. 50,000 if not set.
+    /// Sets the total number of messages to prefetch over all topics and partitions. Default:
+    /// 50,000.
     #[must_use]
     pub fn max_total_receiver_queue_size_across_partitions(mut self, messages: u32) -> Self {
         self.settings.max_total_queue = messages;
         self
     }
 
-    /// Whether delivery waits for [`Consumer::resume`] at first.
+    /// Sets whether the consumer starts paused, and receives nothing until [`Consumer::resume`] is
+    /// called.
     #[must_use]
     pub fn start_paused(self, paused: bool) -> Self {
         self.set(|config| config.start_paused = paused)
     }
 
-    /// Longest time that acknowledgements are collected; zero: each is sent at once. 100 ms if not set.
+    /// Sets the maximum time for which acknowledgments are grouped. Zero sends each immediately.
+    /// Default: 100 ms.
     #[must_use]
     pub fn ack_group_time(self, time: Duration) -> Self {
         self.set(|config| config.ack_group_time = nanos(time))
     }
 
-    /// Most acknowledgements that are collected. 1000 if not set.
+    /// Sets the maximum number of acknowledgments in a group. Default: 1000.
     #[must_use]
     pub fn max_ack_group_size(self, messages: usize) -> Self {
         self.set(|config| config.ack_group_max = messages)
     }
 
-    /// Whether acknowledging waits for the broker's answer. False if not set.
+    /// Sets whether acknowledging waits for the broker's response. Default: false.
     #[must_use]
     pub fn ack_receipt(self, receipt: bool) -> Self {
         self.set(|config| config.ack_receipt = receipt)
     }
 
-    /// Whether the single messages of a batch are acknowledged at the broker, else a batch is when all its messages are. True if not set.
+    /// Sets whether individual messages of a batch are acknowledged to the broker. If not, a batch
+    /// is acknowledged once all its messages are. Default: true.
     #[must_use]
     pub fn enable_batch_index_ack(self, enabled: bool) -> Self {
         self.set(|config| config.batch_index_ack = enabled)
     }
 
-    /// Time from receiving a message to asking for it again, if it is not acknowledged; zero, as if not set: never.
+    /// Sets the time after which a received but unacknowledged message is redelivered. Zero, the
+    /// default, disables the timeout.
     #[must_use]
     pub fn ack_timeout(self, time: Duration) -> Self {
         self.set(|config| config.ack_timeout = nanos(time))
     }
 
-    /// Times that replace [`ack_timeout`](Self::ack_timeout), growing with each redelivery.
+    /// Replaces [`ack_timeout`](Self::ack_timeout) with a timeout that grows with each redelivery.
     #[must_use]
     pub fn ack_timeout_backoff(self, backoff: RedeliveryBackoff) -> Self {
         self.set(|config| config.ack_timeout_backoff = Some(backoff))
     }
 
-    /// Time from a negative acknowledgement to asking for the message again. 60 s if not set.
+    /// Sets the delay between a negative acknowledgment and the redelivery request. Default: 60 s.
     #[must_use]
     pub fn negative_ack_redelivery_delay(self, delay: Duration) -> Self {
         self.set(|config| config.negative_ack_redelivery_delay = nanos(delay))
     }
 
-    /// Times that replace [`negative_ack_redelivery_delay`](Self::negative_ack_redelivery_delay), growing with each redelivery.
+    /// Replaces [`negative_ack_redelivery_delay`](Self::negative_ack_redelivery_delay) with a delay
+    /// that grows with each redelivery.
     #[must_use]
     pub fn negative_ack_backoff(self, backoff: RedeliveryBackoff) -> Self {
         self.set(|config| config.negative_ack_backoff = Some(backoff))
     }
 
-    /// When messages are given up, and where they go. Only for Shared and Key_Shared. Never if not set.
+    /// Sets when, and to which dead letter topic, repeatedly redelivered messages are moved. Only
+    /// for Shared and Key_Shared subscriptions. Default: never.
     #[must_use]
     pub fn dead_letter_policy(self, policy: DeadLetterPolicy) -> Self {
         self.set(|config| config.dead_letter = Some(policy))
     }
 
-    /// Whether the retry topic is consumed as well, for [`Consumer::reconsume_later`]. False if not set.
+    /// Sets whether the retry topic is also consumed, which [`Consumer::reconsume_later`] requires.
+    /// Default: false.
     #[must_use]
     pub fn enable_retry(mut self, enabled: bool) -> Self {
         self.settings.enable_retry = enabled;
         self
     }
 
-    /// Reads the compacted view of the topic: of each key its last message. Only for Exclusive and Failover.
+    /// Sets whether to read the compacted topic, which has the last message of each key. Only for
+    /// Exclusive and Failover subscriptions.
     #[must_use]
     pub fn read_compacted(self, compacted: bool) -> Self {
         self.set(|config| config.read_compacted = compacted)
     }
 
-    /// Most messages of which some chunks are here and some are missing. 10 if not set.
+    /// Sets the maximum number of incomplete chunked messages that are buffered. Default: 10.
     #[must_use]
     pub fn max_pending_chunked_messages(self, messages: usize) -> Self {
         self.set(|config| config.max_pending_chunked_messages = messages)
     }
 
-    /// Longest time from the first chunk of a message to its last. 60 s if not set.
+    /// Sets the maximum time between the first and the last chunk of a message. Default: 60 s.
     #[must_use]
     pub fn expire_time_of_incomplete_chunked_message(self, time: Duration) -> Self {
         self.set(|config| config.expire_incomplete_chunked_message = nanos(time))
     }
 
-    /// Whether incomplete messages beyond these limits are acknowledged, else they are asked for again. False if not set.
+    /// Sets whether incomplete chunked messages that exceed the count or time limit are
+    /// acknowledged instead of being redelivered. Default: false.
     #[must_use]
     pub fn auto_ack_oldest_chunked_message_on_queue_full(self, acknowledge: bool) -> Self {
         self.set(|config| config.auto_ack_oldest_chunked_message = acknowledge)
     }
 
-    /// What becomes of encrypted messages.
+    /// Sets how the consumer handles encrypted messages, which it cannot decrypt.
     #[must_use]
     pub fn crypto_failure_action(self, action: CryptoFailureAction) -> Self {
         self.set(|config| config.crypto_failure_action = action)
     }
 
-    /// Largest payload after decompression, in bytes; a larger one counts as damaged. 256 MiB if not set.
+    /// Sets the maximum payload size after decompression, in bytes. A larger payload is treated as
+    /// corrupt. Default: 256 MiB.
     #[must_use]
     pub fn max_uncompressed_size(self, bytes: usize) -> Self {
         self.set(|config| config.max_uncompressed_size = bytes)
@@ -406,10 +423,10 @@ impl<T: 'static> ConsumerBuilder<T> {
         Ok(())
     }
 
-    /// Opens the consumer.
+    /// Creates the consumer and subscribes.
     ///
     /// # Errors
-    /// If a setting cannot be, or the broker refuses.
+    /// If a setting is invalid, or the broker rejects the subscription.
     pub async fn build(mut self) -> Result<Consumer<T>> {
         self.check()?;
         let Self {

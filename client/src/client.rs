@@ -1,4 +1,4 @@
-//! The client: what producers, consumers and readers share.
+//! [`Client`], which holds the connections and state shared by producers, consumers and readers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,13 +19,15 @@ use crate::net;
 use crate::producer_builder::ProducerBuilder;
 use crate::tls::TlsOptions;
 
-/// Bytes that pending sends may take up if `memory_limit` is not set.
+/// The default `memory_limit` for pending sends, in bytes.
 pub const DEFAULT_MEMORY_LIMIT: u64 = 64 << 20;
 
-/// Most partitions of a topic that are taken for true: there is a producer or consumer for each.
+/// Maximum partition count accepted from a broker. The client opens a producer or consumer for each
+/// partition.
 pub(crate) const MAX_PARTITIONS: u32 = 65_536;
 
-/// A client of one cluster. Clones are the same client; it is closed when the last of them, and of what was made by them, is gone.
+/// A client of one cluster. Clones share the same client, which is closed when all clones, and all
+/// producers, consumers and readers created from them, have been dropped.
 ///
 /// ```no_run
 /// # async fn example() -> vela_client::Result<()> {
@@ -41,7 +43,8 @@ pub struct Client {
     guard: Arc<Guard>,
 }
 
-/// Closes the client when nobody has it any more. The client's own tasks have what is in it only.
+/// Closes the client when the last handle is dropped. The client's internal tasks hold only
+/// `shared`, so they do not keep the client open.
 pub(crate) struct Guard {
     pub(crate) shared: Arc<Shared>,
 }
@@ -53,7 +56,8 @@ impl Drop for Guard {
 }
 
 impl Client {
-    /// A client of the brokers at `service_url`: `pulsar://host:port` or `pulsar+ssl://host:port`, several hosts separated by commas.
+    /// Returns a builder for a client of `service_url`: `pulsar://host:port` or
+    /// `pulsar+ssl://host:port`, with several hosts separated by commas.
     pub fn builder(service_url: impl Into<String>) -> ClientBuilder {
         ClientBuilder {
             service_url: service_url.into(),
@@ -67,26 +71,29 @@ impl Client {
         }
     }
 
-    /// A producer to this topic, of bytes unless a schema is set. A `topic://` name means a scalable topic.
+    /// Returns a builder for a producer on `topic`. Values are bytes unless a schema is set. A
+    /// `topic://` name denotes a scalable topic.
     pub fn producer(&self, topic: impl Into<String>) -> ProducerBuilder<bytes::Bytes> {
         ProducerBuilder::new(self.clone(), topic.into())
     }
 
-    /// A consumer, of bytes unless a schema is set. It needs a topic, several or a pattern, and a subscription.
-    /// That of a scalable topic, `topic://…`, must be Shared.
+    /// Returns a builder for a consumer, which needs a subscription name and either topics or a
+    /// pattern. Values are bytes unless a schema is set. A subscription to a scalable topic
+    /// (`topic://…`) must be Shared.
     pub fn consumer(&self) -> crate::ConsumerBuilder<bytes::Bytes> {
         crate::ConsumerBuilder::new(self.clone())
     }
 
-    /// A reader of this topic, of bytes unless a schema is set.
+    /// Returns a builder for a reader of `topic`. Values are bytes unless a schema is set.
     pub fn reader(&self, topic: impl Into<String>) -> crate::ReaderBuilder<bytes::Bytes> {
         crate::ReaderBuilder::new(self.clone(), topic.into())
     }
 
-    /// Partitions of a topic; 0 if it has none. The broker may create the topic if there is none.
+    /// Returns a topic's number of partitions, or 0 if it is not partitioned. The broker may
+    /// auto-create the topic.
     ///
     /// # Errors
-    /// What the broker answers, or that it did not in time.
+    /// If the broker returns an error, or the request times out.
     pub async fn partitions(&self, topic: &str) -> Result<u32> {
         self.partitions_of(topic, true).await
     }
@@ -107,10 +114,10 @@ impl Client {
         }
     }
 
-    /// The topics of a namespace (`tenant/namespace`), each partition on its own.
+    /// Lists the topics of a namespace (`tenant/namespace`). Each partition is listed separately.
     ///
     /// # Errors
-    /// What the broker answers, or that it did not in time.
+    /// If the broker returns an error, or the request times out.
     pub async fn topics_of_namespace(&self, namespace: &str, mode: Mode) -> Result<Vec<String>> {
         let namespace = namespace.to_owned();
         let ask = self
@@ -122,10 +129,10 @@ impl Client {
         }
     }
 
-    /// The schema of a topic and its version, the newest without `version`.
+    /// Returns a topic's schema and its version. Without `version`, returns the latest schema.
     ///
     /// # Errors
-    /// What the broker answers, or that it did not in time.
+    /// If the broker returns an error, or the request times out.
     pub async fn schema(
         &self,
         topic: &str,
@@ -143,10 +150,11 @@ impl Client {
         }
     }
 
-    /// Registers a schema of a topic that exists, if the broker does not have it, and answers its version.
+    /// Registers a schema for an existing topic, unless the broker already has it, and returns its
+    /// version.
     ///
     /// # Errors
-    /// What the broker answers, or that it did not in time.
+    /// If the broker returns an error, or the request times out.
     pub async fn register_schema(
         &self,
         topic: &str,
@@ -163,10 +171,10 @@ impl Client {
         }
     }
 
-    /// The URL of the broker that serves a topic.
+    /// Returns the URL of the broker that serves a topic.
     ///
     /// # Errors
-    /// What the broker answers, or that it did not in time.
+    /// If the broker returns an error, or the request times out.
     pub async fn lookup(&self, topic: &str) -> Result<String> {
         let topic = crate::TopicName::parse(topic)?.as_str().to_owned();
         let ask = self
@@ -178,42 +186,45 @@ impl Client {
         }
     }
 
-    /// The limit on what pending sends take up.
+    /// Returns the memory limit that pending sends are charged to.
     #[must_use]
     pub fn memory(&self) -> &MemoryLimit {
         &self.shared().memory
     }
 
-    /// Tells the brokers that the client is alive, and counts them as alive too. An application that holds back the
-    /// input of its own [`connection`](ClientBuilder::connection) calls this meanwhile, since no PING gets through.
+    /// Sends a keep-alive to the brokers and resets their keep-alive timers. An application that
+    /// pauses the input of its own [`connection`](ClientBuilder::connection) must call this in the
+    /// meantime, because the broker's PINGs do not reach the client.
     pub fn keep_alive(&self) {
         self.shared()
             .with(|inner, now| inner.machine.keep_alive(now));
     }
 
-    /// Approximate bytes that the client keeps about unacknowledged messages, and of commands that wait to be written.
-    /// The call takes time in proportion to the number of unacknowledged batches.
+    /// Returns the approximate memory, in bytes, used for tracking unacknowledged messages and for
+    /// unsent commands. The call's cost is proportional to the number of unacknowledged batches.
     #[must_use]
     pub fn bookkeeping_bytes(&self) -> usize {
         self.shared().look(Machine::bookkeeping_bytes)
     }
 
-    /// For a gateway, which passes payloads on as bytes: consumers that are opened from now on trade time for memory.
-    /// They keep only the next message of a batch decoded, and may leave a large payload
-    /// [compressed](crate::ReceivedMessage::compressed). Schemas and dead-letter policies do not expect that.
+    /// Makes consumers opened from now on use less memory at the cost of CPU time, for gateways
+    /// that forward payloads as bytes. They keep only the next message of a batch decoded, and may
+    /// leave a large payload [compressed](crate::ReceivedMessage::compressed). Schemas and
+    /// dead-letter policies do not support this mode.
     pub fn unpack_lazily(&self) {
         self.shared()
             .with(|inner, _| inner.machine.unpacks_lazily = true);
     }
 
-    /// The full size, in bytes, of the chunked messages of which the consumers have some chunks and wait for others.
-    /// They hold no more than this.
+    /// Returns the total announced size, in bytes, of the chunked messages that the consumers are
+    /// still reassembling. This is an upper bound of the memory that their chunks use.
     #[must_use]
     pub fn incomplete_message_bytes(&self) -> usize {
         self.shared().look(Machine::incomplete_message_bytes)
     }
 
-    /// Closes everything at once: sends without receipt, calls and consumers end with [`Error::Closed`].
+    /// Closes the client immediately. Pending sends, requests and consumers fail with
+    /// [`Error::Closed`].
     pub fn close(&self) {
         self.shared().close();
     }
@@ -246,49 +257,53 @@ pub struct ClientBuilder {
 }
 
 impl ClientBuilder {
-    /// Bytes that pending sends may take up: each its encoded value and 1 KiB. 64 MiB if not set.
+    /// Sets the memory limit for pending sends, in bytes. Each send is charged its encoded value
+    /// plus 1 KiB. Default: 64 MiB.
     #[must_use]
     pub fn memory_limit(mut self, bytes: u64) -> Self {
         self.memory_limit = bytes;
         self
     }
 
-    /// Who the client says it is.
+    /// Sets the authentication provider.
     #[must_use]
     pub fn auth(mut self, auth: impl AuthProvider + 'static) -> Self {
         self.auth = Some(Arc::new(auth));
         self
     }
 
-    /// How TLS is done, for `pulsar+ssl://`. Without, the certificates of the web are trusted.
+    /// Sets the TLS options for `pulsar+ssl://`. By default, the public certificate authorities are
+    /// trusted.
     #[must_use]
     pub fn tls(mut self, tls: TlsOptions) -> Self {
         self.tls = Some(tls);
         self
     }
 
-    /// Time for each question, and for the first opening of a producer or consumer. 30 s if not set.
+    /// Sets the timeout for each request, and for the initial creation of a producer or consumer.
+    /// Default: 30 s.
     #[must_use]
     pub fn operation_timeout(mut self, time: Duration) -> Self {
         self.config.operation_timeout = nanos(time);
         self
     }
 
-    /// Time to make a connection. 10 s if not set.
+    /// Sets the timeout for establishing a connection. Default: 10 s.
     #[must_use]
     pub fn connection_timeout(mut self, time: Duration) -> Self {
         self.config.connection_timeout = nanos(time);
         self
     }
 
-    /// Silence after which a broker is asked for a sign of life; after as much again it is given up. 30 s if not set.
+    /// Sets the idle time after which the client sends a PING. After twice this time without input,
+    /// the connection is closed. Default: 30 s.
     #[must_use]
     pub fn keep_alive_interval(mut self, time: Duration) -> Self {
         self.config.keep_alive_interval = nanos(time);
         self
     }
 
-    /// Waits between attempts to reconnect. 100 ms, doubled up to 60 s, if not set.
+    /// Sets the backoff between reconnection attempts. Default: 100 ms, doubling up to 60 s.
     #[must_use]
     pub fn backoff(mut self, initial: Duration, max: Duration) -> Self {
         self.config.backoff = BackoffConfig {
@@ -298,37 +313,38 @@ impl ClientBuilder {
         self
     }
 
-    /// Connections to each broker. 1 if not set.
+    /// Sets the number of connections to each broker. Default: 1.
     #[must_use]
     pub fn connections_per_broker(mut self, connections: u32) -> Self {
         self.config.connections_per_broker = u64::from(connections);
         self
     }
 
-    /// Redirects that a lookup follows. 20 if not set.
+    /// Sets the maximum number of redirects that a lookup follows. Default: 20.
     #[must_use]
     pub fn max_lookup_redirects(mut self, redirects: u32) -> Self {
         self.config.max_lookup_redirects = redirects;
         self
     }
 
-    /// The advertised listener that lookups ask for.
+    /// Sets the name of the advertised listener that lookups request.
     #[must_use]
     pub fn listener_name(mut self, name: impl Into<String>) -> Self {
         self.config.listener_name = Some(name.into());
         self
     }
 
-    /// The name and version that the broker shows for this client. `Vela-Rust-v` and the crate's version if not set.
+    /// Sets the client name and version that the broker displays. Default: `Vela-Rust-v` followed
+    /// by the crate's version.
     #[must_use]
     pub fn client_version(mut self, version: impl Into<String>) -> Self {
         self.config.client_version = version.into();
         self
     }
 
-    /// Uses this stream as the only connection, to a broker that serves all topics. The client then looks no topic up
-    /// and opens no socket. A producer or consumer that loses its permission ends, and the client is closed when the
-    /// stream ends.
+    /// Uses the given stream as the only connection, to a broker that serves all topics. The client
+    /// then performs no lookups and opens no sockets. A producer or consumer that loses its
+    /// permission is closed, and the client is closed when the stream ends.
     #[must_use]
     pub fn connection(
         mut self,
@@ -339,25 +355,28 @@ impl ClientBuilder {
         self
     }
 
-    /// With [`Self::connection`]: some topics are served by other brokers, to which the application provides streams
-    /// too. If such a stream ends, its producers and consumers are opened again wherever their topics are then.
+    /// Extends [`Self::connection`] for topics that are served by other brokers, to which the
+    /// application also provides streams. If such a stream ends, its producers and consumers are
+    /// reopened at the current owners of their topics.
     #[must_use]
     pub fn other_brokers(mut self, brokers: Arc<dyn net::OtherBrokers>) -> Self {
         self.other_brokers = Some(brokers);
         self
     }
 
-    /// Seed of all chance in the client (jitter, first partition). Drawn from the surroundings if not set.
+    /// Seeds the client's random choices (backoff jitter, first partition). By default the seed is
+    /// random.
     #[must_use]
     pub fn seed(mut self, seed: u64) -> Self {
         self.seed = Some(seed);
         self
     }
 
-    /// Makes the client, whose tasks run on the current runtime. Nothing is connected yet.
+    /// Creates the client, whose tasks run on the current tokio runtime. No connection is opened
+    /// yet.
     ///
     /// # Errors
-    /// If a setting cannot be.
+    /// If a setting is invalid.
     #[allow(
         clippy::unused_async,
         reason = "making a client may come to ask a broker"
@@ -371,10 +390,10 @@ impl ClientBuilder {
         self.build_on(handle)
     }
 
-    /// The same on a given runtime.
+    /// Creates the client, whose tasks run on the given runtime.
     ///
     /// # Errors
-    /// If a setting cannot be.
+    /// If a setting is invalid.
     pub fn build_on(mut self, runtime: Handle) -> Result<Client> {
         self.config.service_urls = service_urls(&self.service_url);
         self.config.authentication = self.auth.is_some();
@@ -423,7 +442,7 @@ pub(crate) fn nanos(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// `pulsar://a:1,b:2` is two.
+/// Splits a service URL with several hosts, such as `pulsar://a:1,b:2`, into one URL per host.
 pub(crate) fn service_urls(url: &str) -> Vec<String> {
     let (scheme, hosts) = url.split_once("://").unwrap_or(("", url));
     hosts
@@ -439,7 +458,7 @@ pub(crate) fn service_urls(url: &str) -> Vec<String> {
         .collect()
 }
 
-/// A number that differs from process to process and from client to client.
+/// Returns a random seed that differs between processes and between clients.
 fn chance() -> u64 {
     use std::hash::{BuildHasher, Hasher};
     static CLIENTS: AtomicU64 = AtomicU64::new(0);

@@ -1,4 +1,5 @@
-//! Consumers: of one topic, of several, of partitions, or of all that match a pattern.
+//! [`Consumer`], which receives from one or more topics, their partitions, or all topics that match
+//! a pattern.
 
 use std::fmt;
 use std::future::{Future, poll_fn};
@@ -23,10 +24,10 @@ use crate::multi::Parts;
 use crate::part::Part;
 use crate::schema::Schema;
 
-/// Bytes after which [`Consumer::batch_receive`] takes no more.
+/// Total payload size in bytes at which [`Consumer::batch_receive`] stops collecting messages.
 const BATCH_RECEIVE_BYTES: usize = 10 << 20;
 
-/// A consumer without its schema.
+/// The part of a consumer that does not depend on the schema's value type.
 pub(crate) struct ConsumerCore {
     pub(crate) client: Client,
     pub(crate) parts: Arc<Parts>,
@@ -54,7 +55,7 @@ impl ConsumerCore {
         self.parts.of(&message.message_id(), message.topic_name())
     }
 
-    /// The ids of these messages, by their topics or partitions.
+    /// Groups the ids of `messages` by the per-partition consumer that they belong to.
     pub(crate) fn by_part<M: AsMessageId>(
         &self,
         messages: impl IntoIterator<Item = M>,
@@ -119,13 +120,15 @@ impl ConsumerCore {
 
 type Next<T> = Pin<Box<dyn Future<Output = Result<Message<T>>> + Send>>;
 
-/// Receives messages of a subscription. Clones are the same consumer; it is closed with the last one.
+/// Receives the messages of a subscription. Clones refer to the same consumer, which is closed when
+/// the last clone is dropped.
 ///
-/// It is a [`Stream`] as well, which ends with the consumer.
+/// A consumer is also a [`Stream`], which ends when the consumer is closed.
 pub struct Consumer<T> {
     pub(crate) core: Arc<ConsumerCore>,
     pub(crate) schema: Arc<dyn Schema<Value = T>>,
-    /// The next message of the stream, when its schema has to be fetched first.
+    /// The pending future of the stream's next message, while that message's schema is being
+    /// fetched.
     next: Mutex<Option<Next<T>>>,
 }
 
@@ -138,22 +141,24 @@ impl<T: 'static> Consumer<T> {
         }
     }
 
-    /// The next message. Dropping the future loses nothing.
+    /// Waits for the next message. This method is cancel safe.
     ///
     /// # Errors
-    /// If the consumer is closed, or has come to its end.
+    /// If the consumer is closed or has terminated.
     pub async fn receive(&self) -> Result<Message<T>> {
         let mut tried = None;
         loop {
             let message = poll_fn(|context| self.core.poll_receive(context)).await?;
             let version = match self.unknown_version(&message) {
                 Some(version) if tried.as_ref() != Some(&version) => version,
-                // Without its schema the value cannot be decoded, which is said where it is asked for.
+                // If the writer's schema could not be fetched, the error is reported when the value
+                // is decoded.
                 _ => return Ok(Message::new(message, Arc::clone(&self.schema))),
             };
             tried = Some(version.clone());
             let topic = Arc::clone(&message.topic);
-            // Kept while the schema is fetched, in case nobody waits for that any more.
+            // Put the message back while its schema is fetched, so that it is not lost if this
+            // future is dropped.
             self.core.parts.inbox().put_back(message);
             self.learn(&topic, version).await;
         }
@@ -165,7 +170,8 @@ impl<T: 'static> Consumer<T> {
         is_wanted.then(|| version.clone())
     }
 
-    /// Fetches the schema of a writer.
+    /// Fetches the writer's schema with the given version, and passes it to the consumer's schema
+    /// for decoding.
     async fn learn(&self, topic: &str, version: Bytes) {
         let info = self.core.client.schema(topic, Some(version.clone())).await;
         let learnt =
@@ -175,7 +181,7 @@ impl<T: 'static> Consumer<T> {
         }
     }
 
-    /// The next message if one is here.
+    /// Returns the next message if one is available immediately.
     ///
     /// # Errors
     /// If the consumer is closed.
@@ -186,7 +192,8 @@ impl<T: 'static> Consumer<T> {
         }
     }
 
-    /// Messages that come within a time, at most so many and about 10 MiB; none if none comes.
+    /// Collects messages until `timeout` expires, or until there are `max_messages` or about 10
+    /// MiB. The result may be empty.
     ///
     /// # Errors
     /// As [`receive`](Self::receive).
@@ -203,7 +210,8 @@ impl<T: 'static> Consumer<T> {
                     bytes += message.payload().len();
                     messages.push(message);
                 }
-                // What is here is not given up for it; it comes again.
+                // If messages were already collected, return them. The next call reports the error
+                // again.
                 Ok(Err(error)) if messages.is_empty() => return Err(error),
                 Ok(Err(_)) | Err(_) => break,
             }
@@ -211,17 +219,18 @@ impl<T: 'static> Consumer<T> {
         Ok(messages)
     }
 
-    /// Acknowledges a message: it will not be delivered to this subscription again.
+    /// Acknowledges a message, so that it is not delivered to this subscription again.
     ///
-    /// With `ack_receipt` it waits for the broker's answer, else acknowledgements are collected and sent soon.
+    /// With `ack_receipt`, the call waits for the broker's response. Otherwise acknowledgments are
+    /// grouped and sent shortly afterwards.
     ///
-    /// A message that came in chunks is acknowledged with all of them. Which they are is known of the messages that this consumer
-    /// delivered. By an id from elsewhere, of an earlier process say, such a message is acknowledged when it comes to this consumer again,
-    /// which does not deliver it then.
+    /// A chunked message is acknowledged with all its chunks, which are known only for messages
+    /// that this consumer delivered. Given an id from elsewhere, such as an earlier process, the
+    /// consumer acknowledges and skips the message when the broker next delivers it.
     ///
     /// # Errors
-    /// If the consumer is closed, the message is not its own, or the broker refuses; with `ack_receipt` also if the chunks of the message
-    /// are not known.
+    /// If the consumer is closed, the message belongs to another consumer, or the broker rejects
+    /// the acknowledgment. With `ack_receipt`, also if the message's chunks are unknown.
     pub async fn ack(&self, message: impl AsMessageId) -> Result<()> {
         let part = self.core.part(&message)?;
         let receipt = self.core.settings.config.ack_receipt;
@@ -244,12 +253,13 @@ impl<T: 'static> Consumer<T> {
         Ok(())
     }
 
-    /// Acknowledges all messages up to this one, itself included; of several topics or partitions, those of its own.
-    /// Messages in chunks count by their last chunk: one that ends behind this message is not acknowledged, as long as it is awaited
-    /// (`expire_incomplete_chunked_message`, which an outage counts towards).
+    /// Acknowledges the given message and all earlier messages of its topic or partition. A chunked
+    /// message is ordered by its last chunk. If that chunk comes after the given message, the
+    /// earlier chunks stay unacknowledged until `expire_incomplete_chunked_message` has passed,
+    /// which includes time spent disconnected.
     ///
     /// # Errors
-    /// As [`ack`](Self::ack); on Shared and Key_Shared always.
+    /// As [`ack`](Self::ack). Always fails on Shared and Key_Shared subscriptions.
     pub async fn ack_cumulative(&self, message: impl AsMessageId) -> Result<()> {
         let (part, id) = (self.core.part(&message)?, message.message_id());
         part.call(|consumer, now, call, wire| {
@@ -259,17 +269,19 @@ impl<T: 'static> Consumer<T> {
         .map(drop)
     }
 
-    /// Says that a message could not be handled: it comes again after `negative_ack_redelivery_delay`.
+    /// Negatively acknowledges a message, so that it is redelivered after
+    /// `negative_ack_redelivery_delay`.
     ///
-    /// On Exclusive and Failover everything that is not acknowledged comes again with it.
+    /// On Exclusive and Failover subscriptions, all unacknowledged messages are redelivered with
+    /// it.
     ///
     /// # Errors
-    /// If the consumer is closed, or the message is not its own.
+    /// If the consumer is closed, or the message belongs to another consumer.
     pub async fn nack(&self, message: &Message<T>) -> Result<()> {
         self.nack_id(message, message.redelivery_count())
     }
 
-    /// The same by id. The wait is that of a message redelivered so many times.
+    /// Negatively acknowledges a message by id. `redelivery_count` determines the backoff delay.
     ///
     /// # Errors
     /// As [`nack`](Self::nack).
@@ -279,11 +291,12 @@ impl<T: 'static> Consumer<T> {
             .ok_or(Error::Closed("the consumer"))
     }
 
-    /// Sends the message to the retry topic, from where it comes again after this time, and acknowledges it; once that was done
-    /// `max_redeliver_count` times it goes to the dead-letter topic. Needs `enable_retry`.
+    /// Publishes the message to the retry topic for redelivery after `delay`, and acknowledges the
+    /// original. After `max_redeliver_count` retries, the message goes to the dead-letter topic
+    /// instead. Requires `enable_retry`.
     ///
     /// # Errors
-    /// If it cannot be stored there; it is not acknowledged then.
+    /// If the message cannot be published. The original then stays unacknowledged.
     pub async fn reconsume_later(&self, message: &Message<T>, delay: Duration) -> Result<()> {
         let letters = match &self.core.letters {
             Some(letters) if self.core.settings.enable_retry => letters,
@@ -300,7 +313,7 @@ impl<T: 'static> Consumer<T> {
         self.ack(message).await
     }
 
-    /// Asks for everything again that was not acknowledged.
+    /// Asks the broker to redeliver all unacknowledged messages.
     ///
     /// # Errors
     /// If the consumer is closed.
@@ -313,26 +326,28 @@ impl<T: 'static> Consumer<T> {
         Ok(())
     }
 
-    /// Moves the subscription. Of several topics or partitions: to an end or a time all, to a message its own.
+    /// Moves the subscription's cursor. With several topics or partitions, seeking to earliest,
+    /// latest or a time moves all of them, and seeking to a message moves only that message's
+    /// partition.
     ///
     /// # Errors
-    /// If the broker refuses, or the consumer is closed.
+    /// If the broker rejects the request, or the consumer is closed.
     pub async fn seek(&self, position: StartPosition) -> Result<()> {
         self.core.seek(position).await
     }
 
-    /// Whether something is there behind what was received.
+    /// Returns whether the topic has messages after the last received message.
     ///
     /// # Errors
-    /// If the broker refuses, or the consumer is closed.
+    /// If the broker rejects the request, or the consumer is closed.
     pub async fn has_message_available(&self) -> Result<bool> {
         self.core.has_message_available().await
     }
 
-    /// The last message of each topic or partition that holds any.
+    /// Returns the id of the last message of each non-empty topic or partition.
     ///
     /// # Errors
-    /// If the broker refuses, or the consumer is closed.
+    /// If the broker rejects the request, or the consumer is closed.
     pub async fn last_message_ids(&self) -> Result<Vec<(String, MessageId)>> {
         let mut ids = Vec::new();
         for part in self.core.parts.all() {
@@ -345,7 +360,8 @@ impl<T: 'static> Consumer<T> {
         Ok(ids)
     }
 
-    /// The broker sends no more than it has permits for, until [`resume`](Self::resume).
+    /// Stops granting permits until [`resume`](Self::resume) is called. The broker may still use
+    /// the permits that it has.
     pub fn pause(&self) {
         self.core.parts.paused.store(true, Ordering::Release);
         for part in self.core.parts.all() {
@@ -353,7 +369,7 @@ impl<T: 'static> Consumer<T> {
         }
     }
 
-    /// Ends [`pause`](Self::pause).
+    /// Resumes granting permits after [`pause`](Self::pause).
     pub fn resume(&self) {
         self.core.parts.paused.store(false, Ordering::Release);
         for part in self.core.parts.all() {
@@ -361,18 +377,18 @@ impl<T: 'static> Consumer<T> {
         }
     }
 
-    /// Removes the subscription, and closes the consumer.
+    /// Deletes the subscription and closes the consumer.
     ///
     /// # Errors
-    /// If the broker refuses, as it does while others are connected.
+    /// If the broker rejects the request, as it does while other consumers are connected.
     pub async fn unsubscribe(&self) -> Result<()> {
         self.unsubscribe_all(false).await
     }
 
-    /// Removes the subscription even if others are connected, who are closed by it.
+    /// Deletes the subscription even if other consumers are connected, which closes them.
     ///
     /// # Errors
-    /// If the broker refuses.
+    /// If the broker rejects the request.
     pub async fn force_unsubscribe(&self) -> Result<()> {
         self.unsubscribe_all(true).await
     }
@@ -385,10 +401,10 @@ impl<T: 'static> Consumer<T> {
         self.core.close().await
     }
 
-    /// Sends what was acknowledged, and closes the consumer. Whoever waits for messages is told.
+    /// Sends the pending acknowledgments and closes the consumer. Pending `receive` calls fail.
     ///
     /// # Errors
-    /// If the connection broke meanwhile.
+    /// If the connection is lost while closing.
     pub async fn close(&self) -> Result<()> {
         self.core.close().await
     }
@@ -399,26 +415,28 @@ impl<T: 'static> Consumer<T> {
         &self.core.settings.config.subscription
     }
 
-    /// The topics it consumes now, each partitioned one by its own name.
+    /// Returns the topics currently consumed. A partitioned topic is listed once, by its base name.
     #[must_use]
     pub fn topics(&self) -> Vec<String> {
         self.core.parts.topics()
     }
 
-    /// Whether it is connected now, for all topics and partitions.
+    /// Returns whether the consumer is connected for all its topics and partitions.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         let parts = self.core.parts.all();
         !parts.is_empty() && parts.iter().all(|part| part.is_connected())
     }
 
-    /// Whether it is the active consumer of a Failover subscription, of one topic or partition at least.
+    /// Returns whether this is the active consumer of a Failover subscription on at least one topic
+    /// or partition.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.core.parts.all().iter().any(|part| part.is_active())
     }
 
-    /// Whether all topics are terminated and everything was delivered. A scalable topic has no end.
+    /// Returns whether all topics are terminated and all their messages were delivered. Always
+    /// `false` with a scalable topic.
     #[must_use]
     pub fn has_reached_end_of_topic(&self) -> bool {
         let parts = self.core.parts.all();
@@ -427,7 +445,7 @@ impl<T: 'static> Consumer<T> {
             && parts.iter().all(|part| part.has_reached_end())
     }
 
-    /// Counts of each topic or partition.
+    /// Returns the statistics of each topic or partition.
     #[must_use]
     pub fn stats(&self) -> Vec<(String, ConsumerStats)> {
         let parts = self.core.parts.all();
@@ -437,7 +455,7 @@ impl<T: 'static> Consumer<T> {
             .collect()
     }
 
-    /// The client it belongs to.
+    /// Returns the client that created this consumer.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.core.client

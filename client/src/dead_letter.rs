@@ -1,6 +1,7 @@
-//! The way of messages into the dead-letter and the retry topic.
+//! Publishes messages to a subscription's dead-letter topic and retry topic.
 //!
-//! What is sent there is accounted for like every send, but never refused or kept waiting: it is what frees the consumer.
+//! These sends are charged to the memory limit like any other, but are never rejected or delayed by
+//! it, because the consumer needs them to make progress.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +21,8 @@ use crate::part::{DeadLetterSink, Part};
 use crate::producer::Producer;
 use crate::topic::TopicName;
 
-/// Wait before messages that could not be stored as dead letters are asked for again.
+/// Delay before requesting redelivery of messages that could not be published to the dead-letter
+/// topic.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Sends messages to the dead-letter and the retry topic of one subscription.
@@ -28,14 +30,16 @@ pub(crate) struct DeadLetters {
     client: Client,
     subscription: String,
     policy: DeadLetterPolicy,
-    /// A producer that could not be opened is not remembered.
+    /// The open producers. A failure to open a producer is not cached.
     producers: tokio::sync::Mutex<HashMap<Route, Producer<Bytes>>>,
 }
 
-/// The topic that a message goes to, and the topic and version of its schema.
+/// The key of a cached producer: the destination topic, and the source topic and version of the
+/// message's schema.
 type Route = (String, Option<(TopicName, Bytes)>);
 
-/// The topic of default name for what was sent to `topic`. It is never a scalable one.
+/// Returns the default name of the dead-letter or retry topic for `topic`. It is always an ordinary
+/// topic, never a scalable one.
 pub(crate) fn default_topic(topic: &TopicName, subscription: &str, suffix: &str) -> String {
     format!("{}-{subscription}-{suffix}", topic.base().ordinary())
 }
@@ -50,7 +54,7 @@ impl DeadLetters {
         }
     }
 
-    /// The topic it was sent to at first.
+    /// Returns the topic to which a message was originally published.
     fn origin(&self, message: &ReceivedMessage) -> Result<TopicName> {
         let topic = TopicName::of_source(&message.topic)?;
         let is_retry = match &self.policy.retry_letter_topic {
@@ -66,8 +70,8 @@ impl DeadLetters {
         }
     }
 
-    /// Opens a producer with the schema of `message`. If the broker refuses that, the message goes without its schema
-    /// rather than stay with the consumer for ever.
+    /// Opens a producer with the schema of `message`. If the broker rejects the schema, the message
+    /// is published without one, so that it does not stay with the consumer forever.
     async fn open(&self, topic: &str, message: &ReceivedMessage) -> Result<Producer<Bytes>> {
         let builder = || {
             let builder = self
@@ -138,7 +142,8 @@ impl DeadLetters {
         self.send(topic, message, outgoing).await
     }
 
-    /// Sends a message to the retry topic, or to the dead-letter topic if that was done often enough.
+    /// Publishes a message to the retry topic, or to the dead-letter topic if its retries are
+    /// exhausted.
     pub(crate) async fn reconsume_later(
         &self,
         message: &ReceivedMessage,
@@ -157,11 +162,12 @@ impl DeadLetters {
     }
 }
 
-/// What the consumer's parts give their messages to.
+/// The sink through which per-partition consumers publish their dead letters.
 pub(crate) struct GivingUp(pub(crate) Arc<DeadLetters>);
 
 impl DeadLetterSink for GivingUp {
-    /// The messages are not acknowledged yet, so the broker's limit on those bounds what is under way here.
+    /// Publishes and then acknowledges the messages in a background task. They stay unacknowledged
+    /// until then, so the broker's limit on unacknowledged messages bounds this work.
     fn give_up(&self, part: &Arc<Part>, messages: Vec<ReceivedMessage>) {
         let (letters, part) = (Arc::clone(&self.0), Arc::downgrade(part));
         let runtime = letters.client.shared().runtime.clone();
@@ -177,7 +183,8 @@ impl DeadLetterSink for GivingUp {
                 }
             }
             if let Some(part) = part.upgrade() {
-                // It may be closed by now; then everything comes again elsewhere.
+                // If the consumer has been closed in the meantime, the broker redelivers the
+                // messages to another consumer.
                 let _ = part.acknowledge_unasked(&stored);
             }
             if failed.is_empty() {

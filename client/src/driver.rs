@@ -1,8 +1,10 @@
-//! The client's own tasks: what carries out what the machine asks for, and brings it time and bytes.
+//! The tokio driver of the client's state machine. It performs the IO that the state machine
+//! requests, and feeds it time and received bytes.
 //!
-//! One lock is around the machine, held for as long as the machine works and never over an await. What comes out of it is carried out
-//! behind the lock, and marked as the client's own doing ([`client_task`]): a send from there never waits. Callbacks of the application
-//! run on a task of their own, in the order of their sends, and a flush ends on that task after them.
+//! One mutex protects the state machine and is never held across an await. The resulting actions
+//! run after the lock is released, and are marked as internal ([`client_task`]), so a send made
+//! from them never waits. Application callbacks run on a dedicated task in send order, and a flush
+//! completes on that task after them.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,17 +31,18 @@ use crate::send::SendTicket;
 use crate::tls::Connector;
 use vela_limiter::MemoryLimit;
 
-/// Told of what happens to a consumer, behind the lock, in order. It must not block.
+/// Receives a consumer's events in order, after the state machine's lock is released.
+/// Implementations must not block.
 pub(crate) trait ConsumerSink: Send + Sync {
     fn event(&self, event: ConsumerEvent);
-    /// It has come to its end by itself, and no call of it will be answered any more.
+    /// Called when the consumer has failed permanently. Its pending calls will never complete.
     fn failed(&self, error: Error);
 }
 
-/// What is said of a watch over topics.
+/// An update from a topic list watcher, or the error that ended it.
 pub(crate) type Watched = Result<TopicsChanged>;
 
-/// The machine, and to whom its events belong.
+/// The client's state machine, and the recipients of its events.
 pub(crate) struct Inner {
     pub(crate) machine: Machine<SendTicket>,
     pub(crate) calls: FxHashMap<CallKey, oneshot::Sender<Result<Answer>>>,
@@ -48,19 +51,20 @@ pub(crate) struct Inner {
     pub(crate) consumers: FxHashMap<ConsumerKey, Arc<dyn ConsumerSink>>,
     pub(crate) watches: FxHashMap<WatchKey, mpsc::Sender<Watched>>,
     conns: FxHashMap<ConnKey, Arc<net::Wakers>>,
-    /// To the task of callbacks. It is filled under the lock, which keeps the machine's order. The sends in it hold what
-    /// they reserved, so the memory limit bounds it.
+    /// The queue of the callback task. It is filled under the lock, which preserves the state
+    /// machine's order. Queued sends keep their memory reservations, so the memory limit bounds it.
     callbacks: mpsc::UnboundedSender<Completion>,
 }
 
-/// The end of sends or of a flush.
+/// Completed sends, or a completed flush, whose callers must be notified.
 enum Completion {
     Sends(SendsDone<SendTicket>),
     Flush(oneshot::Sender<()>),
 }
 
 impl Completion {
-    /// Whether it runs callbacks, or has to wait for earlier ones.
+    /// Returns whether the completion must run on the callback task, because it has callbacks or
+    /// must follow earlier callbacks.
     fn is_ordered(&self) -> bool {
         match self {
             Self::Sends(done) => done.sends.iter().any(SendTicket::has_callback),
@@ -73,16 +77,17 @@ impl Completion {
             Self::Sends(done) => done
                 .each()
                 .for_each(|(ticket, result)| ticket.finish(result)),
-            // Whoever does not wait any more does not want to know.
+            // The caller may have stopped waiting, so a send error is ignored.
             Self::Flush(sender) => drop(sender.send(())),
         }
     }
 }
 
-/// Something to do behind the lock.
+/// An action to perform after the state machine's lock is released.
 enum Action {
     Finish(Completion),
-    /// The task of callbacks has ended. A callback may own a producer, so it is not dropped under the lock.
+    /// Drop completed sends because the callback task has exited. A callback may own a producer, so
+    /// it must not be dropped under the lock.
     Discard(SendsDone<SendTicket>),
     Transmit(Arc<net::Wakers>),
     Connect(ConnKey, String, Arc<net::Wakers>),
@@ -95,7 +100,7 @@ enum Action {
     Watch(mpsc::Sender<Watched>, Watched),
 }
 
-/// What all parts of one client share.
+/// The state shared by all handles and tasks of one client.
 pub(crate) struct Shared {
     inner: Mutex<Inner>,
     start: Instant,
@@ -106,17 +111,17 @@ pub(crate) struct Shared {
     pub(crate) provided: Option<net::Provided>,
     pub(crate) connection_timeout: Duration,
     pub(crate) seed: AtomicU64,
-    /// The number of transaction coordinators, asked for at the first transaction.
+    /// The number of transaction coordinators, fetched when the first transaction begins.
     pub(crate) coordinators: OnceCell<u32>,
     timer: Notify,
-    /// When the timer task wakes by itself, in nanoseconds.
+    /// The time at which the timer task next wakes, in nanoseconds.
     armed: AtomicU64,
-    /// Somebody gave up waiting for a send.
+    /// Set when a caller has abandoned a send, so that the timer task drops it.
     sweep: AtomicBool,
     closed: AtomicBool,
 }
 
-/// What [`Shared::start`] is given.
+/// The arguments of [`Shared::start`].
 pub(crate) struct Parts {
     pub(crate) machine: Machine<SendTicket>,
     pub(crate) memory: MemoryLimit,
@@ -165,12 +170,13 @@ impl Shared {
         shared
     }
 
-    /// Nanoseconds since the client was made.
+    /// Returns the nanoseconds elapsed since the client was created.
     pub(crate) fn now(&self) -> Nanos {
         u64::try_from(self.start.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// Does something with the machine, then carries out what came of it.
+    /// Runs `run` with the state machine locked, then performs the resulting actions after
+    /// unlocking.
     pub(crate) fn with<R>(self: &Arc<Self>, run: impl FnOnce(&mut Inner, Nanos) -> R) -> R {
         let mut actions = Vec::new();
         let (result, due) = {
@@ -192,7 +198,7 @@ impl Shared {
         result
     }
 
-    /// Looks at the machine.
+    /// Runs `run` with read-only access to the state machine.
     pub(crate) fn look<R>(&self, run: impl FnOnce(&Machine<SendTicket>) -> R) -> R {
         run(&self.lock().machine)
     }
@@ -201,7 +207,7 @@ impl Shared {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Asks something.
+    /// Starts a one-off request on the state machine and waits for its result.
     pub(crate) async fn call(
         self: &Arc<Self>,
         ask: impl FnOnce(&mut Machine<SendTicket>, Nanos) -> CallKey,
@@ -211,7 +217,8 @@ impl Shared {
         }
         let (sender, answer) = oneshot::channel();
         self.with(|inner, now| {
-            // What is asked behind the end finds nobody who would answer; the sender is dropped then.
+            // A closed client would never complete the request. Dropping the sender makes the call
+            // fail.
             if !self.is_closed() {
                 let call = ask(&mut inner.machine, now);
                 inner.calls.insert(call, sender);
@@ -220,7 +227,8 @@ impl Shared {
         answer.await.unwrap_or(Err(Error::Closed("the client")))
     }
 
-    /// Ends everything: each send, call and consumer is told, the connections are closed, the tasks end.
+    /// Closes the client: fails all sends, requests and consumers, closes the connections and stops
+    /// the tasks.
     pub(crate) fn close(self: &Arc<Self>) {
         if !self.closed.swap(true, Ordering::AcqRel) {
             self.with(|inner, now| inner.machine.close(now));
@@ -228,14 +236,14 @@ impl Shared {
         }
     }
 
-    /// Nobody waits for some send any more; it is skipped soon if it is not on the wire.
+    /// Schedules the removal of abandoned sends that have not been written yet.
     pub(crate) fn sweep_soon(&self) {
         if !self.sweep.swap(true, Ordering::AcqRel) {
             self.timer.notify_one();
         }
     }
 
-    /// A number by chance, as far as the client's seed goes.
+    /// Returns the next pseudo-random number derived from the client's seed.
     pub(crate) fn draw(&self) -> u64 {
         let seed = self
             .seed
@@ -245,7 +253,8 @@ impl Shared {
         z ^ (z >> 31)
     }
 
-    /// A panic elsewhere has not left the machine in halves that matter more than going on.
+    /// Locks the state machine, ignoring poisoning. Continuing after a panic is preferred to
+    /// failing every later call.
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -277,11 +286,12 @@ impl Shared {
                 }
                 Action::Refused => self.auth.iter().for_each(|it| it.refused()),
                 Action::Authenticate(conn, challenge) => self.authenticate(conn, challenge),
-                // Whoever does not wait any more does not want to know.
+                // The caller may have stopped waiting, so a send error is ignored.
                 Action::Answer(sender, result) => drop(sender.send(result)),
                 Action::Consumer(sink, event) => sink.event(event),
                 Action::ConsumerFailed(sink, error) => sink.failed(error),
-                // Changes come faster than they are followed: the list, which is asked for now and then, has them too.
+                // If the channel is full, drop the update. The periodic poll of the topic list
+                // finds the change.
                 Action::Watch(sender, what) => drop(sender.try_send(what)),
             }
         }
@@ -315,7 +325,7 @@ impl fmt::Debug for Shared {
 }
 
 impl Inner {
-    /// Finds out whom each event belongs to.
+    /// Drains the state machine's events and converts each into an action for its recipient.
     fn collect(&mut self, actions: &mut Vec<Action>) {
         while let Some(event) = self.machine.poll_event() {
             let action = match event {
@@ -393,7 +403,8 @@ impl Inner {
         }
     }
 
-    /// Queues a completion for the task of callbacks, or returns what to do with it behind the lock.
+    /// Queues a completion for the callback task, or returns the action to perform after the lock
+    /// is released.
     fn complete(&self, completion: Completion) -> Option<Action> {
         if !completion.is_ordered() {
             return Some(Action::Finish(completion));
@@ -404,13 +415,14 @@ impl Inner {
         })
     }
 
-    /// The connection's tasks have ended.
+    /// Removes a connection whose tasks have exited.
     pub(crate) fn forget_conn(&mut self, conn: ConnKey) {
         self.conns.remove(&conn);
     }
 }
 
-/// Closes the client when its runtime ends: nobody drives it then, and whoever waits on another thread would wait for ever.
+/// Closes the client when its runtime shuts down. Otherwise callers on other threads would wait
+/// forever for a client that nothing drives.
 struct EndOfTime(Arc<Shared>);
 
 impl Drop for EndOfTime {
@@ -419,7 +431,7 @@ impl Drop for EndOfTime {
     }
 }
 
-/// Calls the machine when its time has come.
+/// The timer task, which calls the state machine when its next deadline is reached.
 async fn keep_time(end: EndOfTime) {
     let shared = &end.0;
     while !shared.is_closed() {

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 use vela_proto::{CompressionType, EncryptionKeys, MessageMetadata};
 
-/// What a consumer needs to open a payload that the application has encrypted. The client itself has no ciphers.
+/// The metadata that a consumer needs to decrypt a payload encrypted by the application. The client
+/// itself implements no ciphers.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Encryption {
@@ -18,7 +19,7 @@ pub struct Encryption {
 }
 
 impl Encryption {
-    /// The encryption of a received entry; `None` if it is not encrypted.
+    /// Returns the encryption metadata of a received entry, or `None` if it is not encrypted.
     #[must_use]
     pub fn of(metadata: &MessageMetadata) -> Option<Self> {
         (!metadata.encryption_keys.is_empty()).then(|| Self {

@@ -1,16 +1,17 @@
-//! What can go wrong, in the words of the protocol where it has words for it.
+//! The client's error type, which uses the protocol's error codes where they exist.
 
 use thiserror::Error as ThisError;
 use vela_proto::ServerError;
 
-/// The result of a call of this crate.
+/// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why a call failed. Clonable, because one fault of a connection ends many calls.
+/// The reason why a call failed. It is `Clone`, because one connection failure can fail many calls.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 #[non_exhaustive]
 pub enum Error {
-    /// The client's memory for messages that are on their way is used up (`memory_limit`), and this send may not wait.
+    /// The client's memory for pending messages (`memory_limit`) is used up, and this send may not
+    /// wait.
     #[error(
         "the client's memory for pending messages is full: {used} of {limit} bytes are in use and {wanted} more were wanted; \
          wait for receipts, or raise memory_limit"
@@ -20,34 +21,34 @@ pub enum Error {
         used: u64,
         /// The limit in bytes.
         limit: u64,
-        /// Bytes this send is charged.
+        /// Bytes that this send would be charged.
         wanted: u64,
     },
-    /// The producer has as many unanswered messages as `max_pending_messages` allows, and this send may not wait.
+    /// The producer has reached `max_pending_messages`, and this send may not wait.
     #[error("{pending} messages wait for their receipts, as many as max_pending_messages allows")]
     ProducerQueueIsFull {
         /// The limit in messages.
         pending: usize,
     },
-    /// The call would block where blocking could keep what it waits for from happening.
+    /// A blocking call was made in a context where blocking could deadlock.
     #[error(
         "{what} would block {place}; use the async API there, or call from a thread of your own"
     )]
     WouldBlock {
-        /// The call.
+        /// A description of the blocking call.
         what: &'static str,
-        /// Where it was made.
+        /// A description of the context in which the call was made.
         place: &'static str,
     },
-    /// The broker answered with an error.
+    /// The broker responded with an error.
     #[error("the broker answered {code:?}: {message}")]
     Broker {
-        /// The protocol's code.
+        /// The protocol's error code.
         code: ServerError,
-        /// The broker's words.
+        /// The broker's error message.
         message: String,
     },
-    /// A message is larger than the broker takes and may not be chunked.
+    /// A message exceeds the broker's maximum size, and cannot be chunked.
     #[error(
         "a message of {size} bytes is larger than the {limit} bytes the broker takes; enable chunking or split it"
     )]
@@ -57,49 +58,50 @@ pub enum Error {
         /// The limit in bytes.
         limit: usize,
     },
-    /// Nothing came within the time the caller or the configuration allows.
+    /// An operation did not complete within its timeout.
     #[error("{what} took longer than {millis} ms")]
     Timeout {
-        /// What was waited for.
+        /// A description of the operation that timed out.
         what: &'static str,
-        /// The time allowed.
+        /// The timeout in milliseconds.
         millis: u64,
     },
     /// The producer, consumer or client was closed.
     #[error("{0} is closed")]
     Closed(&'static str),
-    /// The topic was terminated: it takes no more messages.
+    /// The topic is terminated and accepts no more messages.
     #[error("the topic is terminated")]
     TopicTerminated,
-    /// Another producer took the topic over.
+    /// The producer was fenced by another producer that took exclusive access to the topic.
     #[error("the producer was fenced: {0}")]
     Fenced(String),
-    /// What the other side sent breaks the protocol; the connection is closed.
+    /// The broker violated the protocol, and the connection was closed.
     #[error("the broker broke the protocol: {0}")]
     Protocol(String),
-    /// The connection could not be made or was lost, and the call does not outlive it.
+    /// The connection could not be established or was lost, and the call is not retried.
     #[error("connection: {0}")]
     Connection(String),
     /// A value could not be encoded or decoded by the schema.
     #[error("schema: {0}")]
     Schema(String),
-    /// Credentials could not be had, or the broker did not take them.
+    /// Credentials could not be obtained, or the broker rejected them.
     #[error("authentication: {0}")]
     Authentication(String),
-    /// No session by TLS could be made.
+    /// A TLS session could not be established.
     #[error("TLS: {0}")]
     Tls(String),
-    /// A transaction cannot do what was asked of it. What a broker refuses is [`Error::Broker`].
+    /// The client rejected an operation on a transaction. A rejection by the broker is an
+    /// [`Error::Broker`].
     #[error("transaction: {0}")]
     Transaction(String),
-    /// A setting that cannot be; found when building, never later.
+    /// A setting or argument is invalid.
     #[error("{setting} = {value}: {reason}")]
     Config {
         /// Name of the setting.
         setting: &'static str,
-        /// Its value.
+        /// The invalid value.
         value: String,
-        /// Why not, and what would be right.
+        /// Why the value is invalid, and which values are valid.
         reason: String,
     },
 }

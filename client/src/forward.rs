@@ -5,11 +5,11 @@ use bytes::Bytes;
 use crate::message::{Letter, key_of};
 use crate::{Client, OutgoingMessage, ReceivedMessage, Result, Schema, SchemaInfo};
 
-/// The schema of values that are already encoded.
+/// A pass-through schema for payloads that are already encoded.
 pub(crate) struct Encoded(pub(crate) Option<SchemaInfo>);
 
 impl Encoded {
-    /// Fetches the schema of a message, if it names one.
+    /// Fetches the schema that `message` was written with, if it has a schema version.
     pub(crate) async fn like(client: &Client, message: &ReceivedMessage) -> Result<Self> {
         let Some(version) = version_of(message) else {
             return Ok(Self(None));
@@ -35,13 +35,14 @@ impl Schema for Encoded {
     }
 }
 
-/// Some clients write an empty version for none.
+/// Returns a message's schema version. An empty version, which some clients write, counts as none.
 pub(crate) fn version_of(message: &ReceivedMessage) -> Option<Bytes> {
     let version = message.schema_version();
     version.filter(|version| !version.is_empty()).cloned()
 }
 
-/// A copy of a message with other properties. Strings that are not UTF-8 keep their bytes if they keep their place.
+/// Copies a message, replacing its properties. A non-UTF-8 property keeps its original bytes if it
+/// stays at the same index.
 pub(crate) fn copy_of(message: &ReceivedMessage, properties: Vec<vela_proto::KeyValue>) -> Letter {
     let pairs = properties.into_iter().map(|pair| (pair.key, pair.value));
     let outgoing = OutgoingMessage {

@@ -1,4 +1,4 @@
-//! The identity of a message, and where reading begins.
+//! Message ids and start positions.
 
 use crate::{Error, Result};
 use std::cmp::Ordering;
@@ -8,38 +8,38 @@ use std::str::FromStr;
 use vela_proto::MessageIdData;
 use vela_proto::prost::Message as _;
 
-/// Where a message lies: ledger and entry, the partition of its topic, and its place in a batch.
+/// Identifies a message by its ledger, entry, partition and batch index.
 ///
-/// Ordered as the messages of one partition are; [`MessageId::EARLIEST`] before all, [`MessageId::LATEST`] behind all. Two are
-/// equal when they name the same message: how large its batch is and where its chunks begin does not matter.
+/// Ids are ordered like the messages of one partition, with [`MessageId::EARLIEST`] first and
+/// [`MessageId::LATEST`] last. Equality ignores the batch size and the first chunk.
 #[derive(Debug, Clone, Copy)]
 pub struct MessageId {
-    /// Ledger.
+    /// The ledger id.
     pub ledger: u64,
-    /// Entry in the ledger; the last one if the message came in chunks.
+    /// The entry id within the ledger. For a chunked message, this is the last chunk.
     pub entry: u64,
-    /// Place in its batch; -1 if the entry is not a batch.
+    /// The message's index in its batch, or -1 if the entry is not a batch.
     pub batch_index: i32,
-    /// Partition of the topic; -1 if it has none.
+    /// The partition index, or -1 if the topic is not partitioned.
     pub partition: i32,
-    /// Messages in the batch; 0 if the entry is not one.
+    /// Number of messages in the batch, or 0 if the entry is not a batch.
     pub batch_size: i32,
-    /// Ledger and entry of the first chunk, if the message came in chunks.
+    /// For a chunked message, the ledger and entry ids of the first chunk.
     pub first_chunk: Option<(u64, u64)>,
 }
 
 impl MessageId {
-    /// Before every message of a topic.
+    /// The position before every message of a topic.
     pub const EARLIEST: Self = Self::entry(u64::MAX, u64::MAX);
 
-    /// Behind every message of a topic.
+    /// The position after every message of a topic.
     #[allow(
         clippy::cast_sign_loss,
         reason = "the largest signed number is positive"
     )]
     pub const LATEST: Self = Self::entry(i64::MAX as u64, i64::MAX as u64);
 
-    /// A whole entry of a topic without partitions.
+    /// Creates the id of a whole entry in a non-partitioned topic.
     #[must_use]
     pub const fn entry(ledger: u64, entry: u64) -> Self {
         Self {
@@ -52,14 +52,14 @@ impl MessageId {
         }
     }
 
-    /// The same place in a partition.
+    /// Returns this id with the given partition index.
     #[must_use]
     pub const fn in_partition(mut self, partition: i32) -> Self {
         self.partition = partition;
         self
     }
 
-    /// The id of the entry it is in.
+    /// Returns the id of the whole entry that contains this message.
     #[must_use]
     pub const fn whole_entry(mut self) -> Self {
         self.batch_index = -1;
@@ -67,7 +67,7 @@ impl MessageId {
         self
     }
 
-    /// The first chunk of a message that came in chunks, else itself.
+    /// Returns the id of a chunked message's first chunk. For any other message, returns this id.
     #[must_use]
     pub const fn first_chunk_id(&self) -> Self {
         match self.first_chunk {
@@ -76,7 +76,7 @@ impl MessageId {
         }
     }
 
-    /// As commands carry it.
+    /// Converts the id to the protocol's `MessageIdData`.
     #[must_use]
     pub fn to_data(&self) -> MessageIdData {
         let set = |value: i32| (value >= 0).then_some(value);
@@ -98,7 +98,7 @@ impl MessageId {
         }
     }
 
-    /// From what a command carries.
+    /// Creates an id from the protocol's `MessageIdData`.
     #[must_use]
     pub fn from_data(data: &MessageIdData) -> Self {
         Self {
@@ -114,16 +114,16 @@ impl MessageId {
         }
     }
 
-    /// The bytes by which all Pulsar clients keep an id: an encoded `MessageIdData`.
+    /// Serializes the id in the format that all Pulsar clients use: an encoded `MessageIdData`.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         self.to_data().encode_to_vec()
     }
 
-    /// An id from [`MessageId::to_bytes`] of this or another client.
+    /// Deserializes an id written by [`MessageId::to_bytes`] or by another Pulsar client.
     ///
     /// # Errors
-    /// [`Error::Config`] if these bytes are no message id.
+    /// [`Error::Config`] if the bytes are not a message id.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self> {
         let invalid = |reason: String| Error::Config {
             setting: "message id",
@@ -180,7 +180,7 @@ impl PartialOrd for MessageId {
 }
 
 impl fmt::Display for MessageId {
-    /// `ledger:entry:partition:batch index`, as Pulsar's tools write it.
+    /// Formats the id as `ledger:entry:partition:batch index`, like Pulsar's tools.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (ledger, entry, batch_index, partition) = self.place();
         write!(f, "{ledger}:{entry}:{partition}:{batch_index}")
@@ -190,7 +190,8 @@ impl fmt::Display for MessageId {
 impl FromStr for MessageId {
     type Err = Error;
 
-    /// `ledger:entry`, `ledger:entry:partition` or `ledger:entry:partition:batch index`; also `earliest` and `latest`.
+    /// Parses `ledger:entry`, `ledger:entry:partition`, `ledger:entry:partition:batch index`,
+    /// `earliest` or `latest`.
     fn from_str(text: &str) -> Result<Self> {
         match text {
             "earliest" => return Ok(Self::EARLIEST),
@@ -229,28 +230,28 @@ impl FromStr for MessageId {
     }
 }
 
-/// Where a subscription begins that is created by a consumer.
+/// The position at which a subscription starts when a consumer creates it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Hash)]
 pub enum InitialPosition {
-    /// Behind the last message.
+    /// After the last message.
     #[default]
     Latest,
-    /// At the first message there is.
+    /// At the earliest available message.
     Earliest,
 }
 
-/// Where a reader begins, or where `seek` goes.
+/// The position at which a reader starts, or the target of a `seek`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StartPosition {
-    /// At the first message there is.
+    /// At the earliest available message.
     Earliest,
-    /// Behind the last message.
+    /// After the last message.
     Latest,
-    /// At a message.
+    /// At or after a given message.
     Message {
-        /// Its id.
+        /// The message's id.
         id: MessageId,
-        /// Whether it is read itself; otherwise reading begins behind it.
+        /// Whether that message is included. Otherwise reading starts after it.
         inclusive: bool,
     },
     /// At the first message published at this time or later, in milliseconds since 1970.
@@ -258,7 +259,7 @@ pub enum StartPosition {
 }
 
 impl StartPosition {
-    /// Behind this message.
+    /// Returns the position just after the message `id`.
     #[must_use]
     pub const fn after(id: MessageId) -> Self {
         Self::Message {
@@ -267,7 +268,7 @@ impl StartPosition {
         }
     }
 
-    /// At this message.
+    /// Returns the position that includes the message `id`.
     #[must_use]
     pub const fn at(id: MessageId) -> Self {
         Self::Message {

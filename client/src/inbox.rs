@@ -1,6 +1,8 @@
-//! What the parts of a consumer - one for each topic or partition - have ready, given out fairly.
+//! Merges the messages of a consumer's per-topic or per-partition consumers (parts) in round-robin
+//! order.
 //!
-//! Messages stay in their part's receiver queue, whose permits bound it, until they are taken: nothing is stored here but who has some.
+//! Messages stay in their part's receiver queue, which its permits bound, until the application
+//! receives them. The inbox only tracks which parts have messages.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -13,13 +15,14 @@ use crate::part::Part;
 
 #[derive(Default)]
 struct State {
-    /// Parts that have messages, each once; the next to give one is in front.
+    /// The per-partition consumers that have messages, each listed once, in the order in which they
+    /// are served.
     ready: VecDeque<Arc<Part>>,
-    /// Messages taken and put back, because what they need to be read was not there yet.
+    /// Messages that were put back while their schema was being fetched.
     stash: VecDeque<ReceivedMessage>,
-    /// Whoever waits.
+    /// The wakers of the tasks that wait for a message.
     wakers: Vec<Waker>,
-    /// Why nothing comes any more.
+    /// The reason why the consumer has ended, if it has.
     ended: Option<Error>,
 }
 
@@ -41,7 +44,7 @@ impl Inbox {
         }
     }
 
-    /// A part has messages.
+    /// Marks a per-partition consumer as having messages, and wakes the waiting receivers.
     pub(crate) fn ready(&self, part: &Arc<Part>) {
         if !part.listed.swap(true, Ordering::AcqRel) {
             let mut state = self.lock();
@@ -50,12 +53,12 @@ impl Inbox {
         }
     }
 
-    /// Makes whoever waits ask the parts again.
+    /// Wakes all waiting receivers, so that they poll the per-partition consumers again.
     pub(crate) fn wake_all(&self) {
         Self::wake(self.lock());
     }
 
-    /// Nothing comes any more; what is there still does.
+    /// Marks the consumer as ended. Messages that are already queued can still be received.
     pub(crate) fn end(&self, why: Error) {
         let mut state = self.lock();
         state.ended.get_or_insert(why);
@@ -66,17 +69,18 @@ impl Inbox {
         self.lock().ended.clone()
     }
 
-    /// Puts a message back, to be the next.
+    /// Puts a message back, so that it is the next one received.
     pub(crate) fn put_back(&self, message: ReceivedMessage) {
         self.lock().stash.push_front(message);
     }
 
-    /// The position has changed: what was put back is void.
+    /// Discards the messages that were put back, after a seek or a redelivery request.
     pub(crate) fn clear_stash(&self) {
         self.lock().stash.clear();
     }
 
-    /// Takes the next message there is. Parts take turns.
+    /// Removes the next available message, serving the per-partition consumers in round-robin
+    /// order.
     pub(crate) fn try_take(&self) -> Option<ReceivedMessage> {
         loop {
             let part = {
@@ -86,7 +90,8 @@ impl Inbox {
                 }
                 state.ready.pop_front()?
             };
-            // Cleared first: whatever comes from now on lists it again.
+            // Clear the flag before taking, so that a message arriving from now on lists the part
+            // again.
             part.listed.store(false, Ordering::Release);
             if let Some(message) = part.take() {
                 self.ready(&part);
@@ -95,7 +100,7 @@ impl Inbox {
         }
     }
 
-    /// Takes the next message with `take`, or leaves the waker.
+    /// Returns the next message from `take`, or registers the task's waker.
     pub(crate) fn poll_take(
         &self,
         context: &mut Context<'_>,
@@ -105,13 +110,14 @@ impl Inbox {
             return Poll::Ready(Ok(message));
         }
         {
-            // Clones are compared: in an optimised build the original may differ from all of them.
+            // Compare a clone of the waker. In an optimized build, `will_wake` may be false between
+            // the original and its clones.
             let (waker, mut state) = (context.waker().clone(), self.lock());
             if !state.wakers.iter().any(|w| w.will_wake(&waker)) {
                 state.wakers.push(waker);
             }
         }
-        // Once more, for what came in between.
+        // Try again, in case a message arrived before the waker was registered.
         match take() {
             Some(message) => Poll::Ready(Ok(message)),
             None => match self.ended() {

@@ -1,10 +1,12 @@
-//! A client of brokers that speak the Apache Pulsar binary protocol.
+//! A client for brokers that speak the Apache Pulsar binary protocol.
 //!
-//! Two things set it apart. A send is *admitted* before it is queued: it is charged its encoded payload and a fixed allowance
-//! against one limit of the client, on the caller's own task, and whoever finds no room waits there or is told so. And a consumer
-//! returns exactly the permits the broker charged for each command, whatever became of the messages in it.
+//! It has two distinguishing features. First, a send is *admitted* before it is queued: its encoded
+//! payload plus a fixed overhead is charged to one client-wide memory limit, on the caller's task.
+//! If the limit is reached, the caller waits or gets an error. Second, a consumer returns exactly
+//! the permits that the broker charged for each command, whatever happens to the messages in it.
 //!
-//! [`core`] is the whole client without any IO; everything beside it is a thin rim of tokio around it.
+//! [`core`] is the whole client as a state machine without IO. The rest of the crate is a thin
+//! tokio layer around it.
 //!
 //! This crate is stable: a program that is written against a release works with later ones.
 

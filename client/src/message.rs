@@ -1,4 +1,4 @@
-//! Messages on their way out, and messages received.
+//! Outgoing and received messages.
 
 pub use crate::core::consumer::ReceivedMessage;
 use crate::schema::Schema;
@@ -12,14 +12,14 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use vela_codec::text::text;
 use vela_proto::Strings;
 
-/// Milliseconds since 1970, as the protocol counts time; 0 before that.
+/// Converts a time to Unix milliseconds, as used by the protocol. Times before 1970 give 0.
 #[must_use]
 pub fn millis_of(time: SystemTime) -> u64 {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The key of a message, as the protocol carries it: text, which is base64 where the key is bytes.
+/// A message key as the protocol carries it: text, which is base64-encoded for a binary key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct MessageKey {
     /// The text in `partition_key`.
@@ -29,7 +29,7 @@ pub struct MessageKey {
 }
 
 impl MessageKey {
-    /// A key that is text.
+    /// Creates a text key.
     #[must_use]
     pub fn text(text: impl Into<String>) -> Self {
         Self {
@@ -38,7 +38,7 @@ impl MessageKey {
         }
     }
 
-    /// A key that is bytes.
+    /// Creates a binary key, which is sent base64-encoded.
     #[must_use]
     pub fn bytes(bytes: impl AsRef<[u8]>) -> Self {
         Self {
@@ -47,7 +47,7 @@ impl MessageKey {
         }
     }
 
-    /// The key's bytes. Text that claims to be base64 and is not is taken as it is.
+    /// Returns the key's bytes. Text that is flagged as base64 but does not decode is returned unchanged.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         if self.base64
@@ -59,33 +59,33 @@ impl MessageKey {
     }
 }
 
-/// A message whose value is encoded: what the client queues, batches and sends.
+/// A message with an encoded value, as the client queues, batches and sends it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OutgoingMessage {
     /// The encoded value.
     pub payload: Bytes,
-    /// There is no value (which is not an empty one).
+    /// Whether the value is null, as opposed to empty.
     pub null_value: bool,
-    /// Its key.
+    /// The message's partition key.
     pub key: Option<MessageKey>,
-    /// What Key_Shared subscriptions order by instead of the key.
+    /// The ordering key, which Key_Shared subscriptions use instead of the partition key.
     pub ordering_key: Option<Bytes>,
-    /// Names and values for the application.
+    /// Application-defined properties as (name, value) pairs.
     pub properties: Vec<(String, String)>,
-    /// When what it tells of happened, in milliseconds since 1970.
+    /// The application's event time, as Unix time in milliseconds.
     pub event_time: Option<u64>,
-    /// Deliver not before this, in milliseconds since 1970. Such a message is sent on its own, outside of batches.
+    /// The earliest delivery time, as Unix time in milliseconds. A delayed message is never batched.
     pub deliver_at: Option<u64>,
-    /// Its number; the producer counts where there is none.
+    /// The message's sequence id. If `None`, the producer assigns the next id.
     pub sequence_id: Option<u64>,
-    /// Clusters it is replicated to; empty: as the namespace says. `__local__`: none.
+    /// The clusters to replicate the message to. If empty, the namespace's policy applies. `__local__` disables replication.
     pub replicate_to: Vec<String>,
-    /// The version of the schema that its value was encoded with, if not the producer's own.
+    /// The schema version that the value was encoded with, if it differs from the producer's.
     pub schema_version: Option<Bytes>,
 }
 
 impl OutgoingMessage {
-    /// A message of these bytes.
+    /// Creates a message with the given payload.
     #[must_use]
     pub fn new(payload: impl Into<Bytes>) -> Self {
         Self {
@@ -94,7 +94,7 @@ impl OutgoingMessage {
         }
     }
 
-    /// What key-based batching goes by: the ordering key, else the key. (Partitions go by the key alone.)
+    /// Returns the key for key-based batching: the ordering key, or else the partition key. Partition routing uses only the partition key.
     #[must_use]
     pub fn batching_key(&self) -> Option<Bytes> {
         self.ordering_key
@@ -103,17 +103,17 @@ impl OutgoingMessage {
     }
 }
 
-/// A value to send, and what goes with it. Built by chaining:
-/// `Outgoing::new(value).key("k").property("name", "value")`. A plain value turns into one by itself.
+/// A value to send, with its key, properties and other metadata. It is built by chaining: `Outgoing::new(value).key("k").property("name",
+/// "value")`. A plain value converts into it automatically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Outgoing<T> {
     value: Option<T>,
     rest: OutgoingMessage,
-    /// Strings that are not text, in the places that `rest` has a text of each.
+    /// The raw bytes of non-UTF-8 strings, at the same positions as their text versions in `rest`.
     strings: Strings,
 }
 
-/// A message that is encoded, and its strings if not all of them are text.
+/// An encoded outgoing message, plus its raw strings if any is not valid UTF-8.
 pub(crate) struct Letter {
     pub(crate) message: OutgoingMessage,
     pub(crate) strings: Option<Box<Strings>>,
@@ -127,7 +127,8 @@ impl From<OutgoingMessage> for Letter {
 }
 
 impl Letter {
-    /// `strings` has what the message has as text. Where it has something else by now, that counts.
+    /// Pairs a message with the raw bytes of its key and properties. Where the message's text no longer matches `strings`, the text takes
+    /// precedence.
     pub(crate) fn new(message: OutgoingMessage, strings: &Strings) -> Self {
         let is = |string: &Bytes, shown: &str| text(string) == shown;
         let key = message
@@ -155,7 +156,7 @@ impl Letter {
 }
 
 impl<T> Outgoing<T> {
-    /// A message with this value.
+    /// Creates a message with the given value.
     #[must_use]
     pub fn new(value: T) -> Self {
         Self {
@@ -165,7 +166,7 @@ impl<T> Outgoing<T> {
         }
     }
 
-    /// A message without a value: to a compacted topic, "this key is gone".
+    /// Creates a message with a null value. On a compacted topic, this is a tombstone that deletes its key.
     #[must_use]
     pub fn null() -> Self {
         Self {
@@ -178,7 +179,7 @@ impl<T> Outgoing<T> {
         }
     }
 
-    /// Its key.
+    /// Sets the message's key.
     #[must_use]
     pub fn key(mut self, key: impl Into<String>) -> Self {
         self.rest.key = Some(MessageKey::text(key));
@@ -186,7 +187,8 @@ impl<T> Outgoing<T> {
         self
     }
 
-    /// Its key, a string of any bytes as clients of C++ and Go send it. To Java's it is text; [`key_bytes`](Self::key_bytes) is bytes to all.
+    /// Sets the key to a string of arbitrary bytes, as the C++ and Go clients can. The Java client reads it as text. Use
+    /// [`key_bytes`](Self::key_bytes) for a key that all clients treat as binary.
     #[must_use]
     pub fn key_string(mut self, key: impl Into<Bytes>) -> Self {
         let key = key.into();
@@ -195,7 +197,7 @@ impl<T> Outgoing<T> {
         self
     }
 
-    /// Its key, in bytes.
+    /// Sets a binary key.
     #[must_use]
     pub fn key_bytes(mut self, key: impl AsRef<[u8]>) -> Self {
         self.rest.key = Some(MessageKey::bytes(key));
@@ -203,7 +205,7 @@ impl<T> Outgoing<T> {
         self
     }
 
-    /// What Key_Shared subscriptions order by instead of the key.
+    /// Sets the ordering key, which Key_Shared subscriptions use instead of the key.
     #[must_use]
     pub fn ordering_key(mut self, key: impl Into<Bytes>) -> Self {
         self.rest.ordering_key = Some(key.into());
@@ -221,7 +223,7 @@ impl<T> Outgoing<T> {
     #[must_use]
     pub fn property_bytes(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         let (name, value) = (name.into(), value.into());
-        // In the same place as their texts.
+        // Store the raw bytes at the same index as the property's text version.
         let before = self.rest.properties.len();
         let places = &mut self.strings.properties;
         places.resize(before, (Bytes::new(), Bytes::new()));
@@ -245,42 +247,42 @@ impl<T> Outgoing<T> {
         self
     }
 
-    /// When what it tells of happened.
+    /// Sets the application's event time.
     #[must_use]
     pub fn event_time(mut self, time: SystemTime) -> Self {
         self.rest.event_time = Some(millis_of(time));
         self
     }
 
-    /// Its number: must ascend within a producer. Without one the producer counts.
+    /// Sets the sequence id, which must increase within a producer. By default the producer assigns it.
     #[must_use]
     pub fn sequence_id(mut self, sequence_id: u64) -> Self {
         self.rest.sequence_id = Some(sequence_id);
         self
     }
 
-    /// Deliver it not before this time (Shared and Key_Shared subscriptions).
+    /// Delays the message's delivery until `time` (Shared and Key_Shared subscriptions).
     #[must_use]
     pub fn deliver_at(mut self, time: SystemTime) -> Self {
         self.rest.deliver_at = Some(millis_of(time));
         self
     }
 
-    /// Deliver it not before this much time has passed (Shared and Key_Shared subscriptions).
+    /// Delays the message's delivery by `delay` (Shared and Key_Shared subscriptions).
     #[must_use]
     pub fn deliver_after(self, delay: Duration) -> Self {
         let now = SystemTime::now();
         self.deliver_at(now.checked_add(delay).unwrap_or(now))
     }
 
-    /// Replicate it to these clusters only.
+    /// Replicates the message only to the given clusters.
     #[must_use]
     pub fn replicate_to<C: Into<String>>(mut self, clusters: impl IntoIterator<Item = C>) -> Self {
         self.rest.replicate_to = clusters.into_iter().map(Into::into).collect();
         self
     }
 
-    /// Do not replicate it.
+    /// Disables geo-replication for the message.
     #[must_use]
     pub fn disable_replication(self) -> Self {
         self.replicate_to(["__local__"])
@@ -298,7 +300,8 @@ impl<T> Outgoing<T> {
         Ok(Letter::new(message, &strings))
     }
 
-    /// Encodes the value: on the task of whoever sends, so that the cost and the size are the sender's. Strings that are not UTF-8 are there as text.
+    /// Encodes the value with `schema`. This runs on the sender's task, so the sender bears the cost and is charged the encoded size.
+    /// Non-UTF-8 strings appear in the result as escaped text.
     ///
     /// # Errors
     /// [`crate::Error::Schema`] if the value cannot be encoded.
@@ -317,7 +320,7 @@ impl<T> From<T> for Outgoing<T> {
     }
 }
 
-/// A received message with a value of type `T`, decoded when first asked for. Clones share it.
+/// A received message with a value of type `T`, which is decoded on first access. Clones share the message.
 pub struct Message<T> {
     inner: Arc<Inner<T>>,
 }
@@ -337,7 +340,7 @@ impl<T> Clone for Message<T> {
 }
 
 impl<T: 'static> Message<T> {
-    /// A received message, to be decoded by this schema.
+    /// Wraps a received message with the schema that decodes its value.
     #[must_use]
     pub fn new(message: ReceivedMessage, schema: Arc<dyn Schema<Value = T>>) -> Self {
         let value = OnceLock::new();
@@ -350,10 +353,10 @@ impl<T: 'static> Message<T> {
         }
     }
 
-    /// Its value.
+    /// Returns the decoded value.
     ///
     /// # Errors
-    /// [`crate::Error::Schema`] if the bytes are not a value of the schema, or there is no value.
+    /// [`crate::Error::Schema`] if the payload does not match the schema, or the value is null.
     pub fn value(&self) -> Result<&T> {
         let decode = || self.inner.schema.decode_message(&self.inner.message);
         self.inner
@@ -363,7 +366,7 @@ impl<T: 'static> Message<T> {
             .map_err(Clone::clone)
     }
 
-    /// Its value, moved out if this is the only clone.
+    /// Returns the decoded value by value. A cached value is moved out if this is the only clone.
     ///
     /// # Errors
     /// As [`Message::value`].
@@ -377,61 +380,61 @@ impl<T: 'static> Message<T> {
         }
     }
 
-    /// Everything about it, undecoded.
+    /// Returns the underlying undecoded message.
     #[must_use]
     pub fn raw(&self) -> &ReceivedMessage {
         &self.inner.message
     }
 
-    /// Where it lies.
+    /// Returns the message's id.
     #[must_use]
     pub fn id(&self) -> MessageId {
         self.raw().id
     }
 
-    /// Its topic, with the partition.
+    /// Returns the name of the message's topic, including the partition suffix.
     #[must_use]
     pub fn topic(&self) -> &str {
         &self.raw().topic
     }
 
-    /// The value's bytes.
+    /// Returns the undecoded payload.
     #[must_use]
     pub fn payload(&self) -> &Bytes {
         &self.raw().payload
     }
 
-    /// Whether there is no value.
+    /// Returns whether the value is null.
     #[must_use]
     pub fn is_null(&self) -> bool {
         self.raw().is_null()
     }
 
-    /// Its key, if it has one; of a key in bytes, their base64.
+    /// Returns the message's key as text, if it has one. A binary key is returned base64-encoded.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         self.raw().key()
     }
 
-    /// Its key in bytes, if it has one.
+    /// Returns the message's key as bytes, if it has one.
     #[must_use]
     pub fn key_bytes(&self) -> Option<Bytes> {
         key_bytes_of(self.raw())
     }
 
-    /// What Key_Shared subscriptions order by instead of the key.
+    /// Returns the ordering key, which Key_Shared subscriptions use instead of the key.
     #[must_use]
     pub fn ordering_key(&self) -> Option<&Bytes> {
         self.raw().ordering_key()
     }
 
-    /// Its properties, in the order of the sender.
+    /// Returns the message's properties in the order in which they were sent.
     pub fn properties(&self) -> impl Iterator<Item = (&str, &str)> {
         let pairs = self.raw().properties().iter();
         pairs.map(|pair| (pair.key.as_str(), pair.value.as_str()))
     }
 
-    /// The same in bytes, exactly as they were sent.
+    /// Returns the message's properties as the exact bytes that were sent.
     #[must_use]
     pub fn property_bytes(&self) -> Vec<(Bytes, Bytes)> {
         if let Some(strings) = self.raw().strings() {
@@ -444,37 +447,37 @@ impl<T: 'static> Message<T> {
             .collect()
     }
 
-    /// The property of this name.
+    /// Returns the value of the property `name`.
     #[must_use]
     pub fn property(&self, name: &str) -> Option<&str> {
         self.raw().property(name)
     }
 
-    /// When it was published.
+    /// Returns the time at which the message was published.
     #[must_use]
     pub fn publish_time(&self) -> SystemTime {
         time_of(self.raw().publish_time())
     }
 
-    /// When what it tells of happened, if the sender said so.
+    /// Returns the event time, if the producing application set one.
     #[must_use]
     pub fn event_time(&self) -> Option<SystemTime> {
         self.raw().event_time().map(time_of)
     }
 
-    /// Its number at its producer.
+    /// Returns the sequence id that the producer assigned to the message.
     #[must_use]
     pub fn sequence_id(&self) -> u64 {
         self.raw().sequence_id()
     }
 
-    /// Its producer's name.
+    /// Returns the name of the message's producer.
     #[must_use]
     pub fn producer_name(&self) -> &str {
         self.raw().producer_name()
     }
 
-    /// The same in bytes, exactly as it was sent.
+    /// Returns the producer's name as the exact bytes that were sent.
     #[must_use]
     pub fn producer_name_bytes(&self) -> Bytes {
         let exact = self.raw().metadata.exact.as_ref();
@@ -482,20 +485,20 @@ impl<T: 'static> Message<T> {
         name.unwrap_or_else(|| Bytes::copy_from_slice(self.producer_name().as_bytes()))
     }
 
-    /// How often the broker has delivered it before.
+    /// Returns how often the broker has delivered the message before.
     #[must_use]
     pub fn redelivery_count(&self) -> u32 {
         self.raw().redelivery_count
     }
 
-    /// The version of its schema at the broker.
+    /// Returns the version of the schema that the message was written with.
     #[must_use]
     pub fn schema_version(&self) -> Option<&Bytes> {
         self.raw().schema_version()
     }
 }
 
-/// The key of a received message.
+/// Returns the key of a received message.
 pub(crate) fn key_of(message: &ReceivedMessage) -> Option<MessageKey> {
     message.key().map(|text| MessageKey {
         text: text.to_owned(),
@@ -503,7 +506,7 @@ pub(crate) fn key_of(message: &ReceivedMessage) -> Option<MessageKey> {
     })
 }
 
-/// The key of a received message in bytes, exactly as it was sent.
+/// Returns the key of a received message as the exact bytes that were sent.
 pub(crate) fn key_bytes_of(message: &ReceivedMessage) -> Option<Bytes> {
     let strings = message.strings().filter(|_| !message.key_is_base64());
     match strings {
@@ -524,12 +527,12 @@ impl<T: 'static> fmt::Debug for Message<T> {
     }
 }
 
-/// What names a message: an id, or a message itself. For `ack(&message)` as well as `ack(id)`.
+/// A message or a message id, so that both `ack(&message)` and `ack(id)` work.
 pub trait AsMessageId {
-    /// The id.
+    /// Returns the message id.
     fn message_id(&self) -> MessageId;
 
-    /// The partition's topic it is from, if known: consumers of several topics need it where an id alone does not tell.
+    /// Returns the message's topic or partition, if known. A consumer of several topics needs it when the id alone is ambiguous.
     fn topic_name(&self) -> Option<&str> {
         None
     }

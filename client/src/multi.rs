@@ -1,4 +1,4 @@
-//! The parts of a consumer: one for each of its topics, and of their partitions or segments.
+//! The set of internal consumers (parts) behind a `Consumer`: one per topic, partition or segment.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,26 +14,26 @@ use crate::inbox::Inbox;
 use crate::part::{DeadLetterSink, Part};
 use crate::topic::TopicName;
 
-/// Shortest time between two questions for new partitions or topics.
+/// Minimum interval between two polls for new partitions or topics.
 pub(crate) const SHORTEST_PERIOD: Duration = Duration::from_millis(10);
 
-/// The parts, by topic or partition.
+/// A consumer's internal per-topic or per-partition consumers, keyed by name.
 pub(crate) struct Parts {
     client: Client,
-    /// What all have in common.
+    /// The settings shared by all internal consumers.
     config: ConsumerConfig,
-    /// Most messages that all receiver queues hold together.
+    /// Maximum total number of messages in all receiver queues.
     max_total_queue: u32,
     inbox: Arc<Inbox>,
     dead_letters: Option<Arc<dyn DeadLetterSink>>,
     parts: RwLock<BTreeMap<Arc<str>, Arc<Part>>>,
-    /// Topics as they were named, and how many partitions each has.
+    /// The subscribed topics by name, each with its number of partitions.
     topics: RwLock<BTreeMap<String, u32>>,
-    /// Whether the end of one part ends the whole.
+    /// Whether the failure of one internal consumer ends the whole consumer.
     essential: bool,
-    /// Whether the consumer is paused now. A part that is added later starts likewise.
+    /// Whether the consumer is paused. Internal consumers that are added later inherit this state.
     pub(crate) paused: AtomicBool,
-    /// The consumer is being closed, and gets no more segments.
+    /// Set when the consumer is being closed, so that no more segment consumers are added.
     pub(crate) closed: AtomicBool,
     has_scalable: AtomicBool,
 }
@@ -84,18 +84,19 @@ impl Parts {
         topics.get(topic).copied()
     }
 
-    /// Opens the parts of a topic, and waits for them. `later`: the topic was found after the consumer was made, so that nothing in it may be
-    /// missed.
+    /// Opens the consumers for a topic's partitions and waits until they are subscribed. `later`
+    /// means that the topic was discovered after the consumer's creation, so it is read from the
+    /// earliest message.
     pub(crate) async fn add(&self, topic: &TopicName, create: bool, later: bool) -> Result<()> {
         let count = match topic.partition_index() {
-            // A partition by its own name is a topic without partitions.
+            // A name with a partition suffix is treated as a non-partitioned topic.
             Some(_) => 0,
             None => self.client.partitions_of(topic.as_str(), create).await?,
         };
         self.grow(topic, count, later).await
     }
 
-    /// Opens what is not open of `count` partitions.
+    /// Opens consumers for those of the topic's `count` partitions that have none.
     async fn grow(&self, topic: &TopicName, count: u32, later: bool) -> Result<()> {
         let names: Vec<TopicName> = if count == 0 {
             vec![topic.clone()]
@@ -121,7 +122,8 @@ impl Parts {
                 && id != MessageId::EARLIEST
                 && id != MessageId::LATEST
             {
-                // The id says nothing of the other partitions.
+                // A start message id applies only to its own partition. The other partitions start
+                // at the earliest message.
                 config.start = StartPosition::Earliest;
             }
             let part = Part::open(
@@ -146,7 +148,8 @@ impl Parts {
         Ok(())
     }
 
-    /// The settings of one of `count` parts.
+    /// Returns the settings for one of `count` internal consumers, which share the total receiver
+    /// queue limit.
     fn config_for(&self, topic: Arc<str>, count: usize, later: bool) -> ConsumerConfig {
         let share = self.max_total_queue / u32::try_from(count).unwrap_or(u32::MAX).max(1);
         ConsumerConfig {
@@ -162,7 +165,7 @@ impl Parts {
         }
     }
 
-    /// Lists a scalable topic, and tells whether it is new.
+    /// Registers a scalable topic and returns whether it is new.
     pub(crate) fn add_scalable(&self, topic: &TopicName) -> bool {
         self.has_scalable.store(true, Ordering::Release);
         let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
@@ -173,13 +176,15 @@ impl Parts {
         self.has_scalable.load(Ordering::Acquire)
     }
 
-    /// Opens parts for segments, without waiting for them. The end of one does not end the consumer.
+    /// Opens consumers for segments without waiting for them. The failure of one of them does not
+    /// end the whole consumer.
     pub(crate) fn add_segments(
         &self,
         segments: &[&Segment],
         later: bool,
     ) -> Result<Vec<Arc<Part>>> {
-        // Under the lock, so that an acknowledgement, a pause and a close find each part that is open.
+        // Open them under the lock, so that a concurrent acknowledgment, pause or close sees every
+        // open part.
         let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
         if self.closed.load(Ordering::Acquire) {
             return Ok(Vec::new());
@@ -201,12 +206,13 @@ impl Parts {
             opened.push(part);
         }
         drop(parts);
-        // With receiver queues of size 0, a part gets a message only when it is asked.
+        // Wake the receivers: with a receiver queue size of 0, a new part requests a message only
+        // when it is polled.
         self.inbox.wake_all();
         Ok(opened)
     }
 
-    /// Closes one part.
+    /// Removes and closes the internal consumer of one partition or segment.
     pub(crate) fn remove_part(&self, name: &str) {
         let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
         let gone = parts.remove(name);
@@ -214,7 +220,7 @@ impl Parts {
         drop(gone);
     }
 
-    /// Asks for partitions that were added to the topics.
+    /// Polls the topics' partition counts and opens consumers for new partitions.
     pub(crate) async fn update(&self) {
         for name in self.topics() {
             let Ok(topic) = TopicName::parse(&name) else {
@@ -235,7 +241,7 @@ impl Parts {
         }
     }
 
-    /// Closes the parts of a topic.
+    /// Removes and closes all internal consumers of a topic.
     pub(crate) fn remove(&self, topic: &TopicName) {
         let gone: Vec<Arc<Part>> = {
             let mut parts = self.parts.write().unwrap_or_else(PoisonError::into_inner);
@@ -253,11 +259,11 @@ impl Parts {
         let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
         topics.remove(topic.as_str());
         drop(topics);
-        // Dropping closes them, behind all locks.
+        // Dropping the consumers closes them, which must happen after all locks are released.
         drop(gone);
     }
 
-    /// Forgets parts that have come to an end by themselves, and their topics.
+    /// Removes the topics that have a failed internal consumer.
     pub(crate) fn drop_ended(&self) {
         let ended: Vec<_> = self
             .all()
@@ -271,7 +277,7 @@ impl Parts {
         }
     }
 
-    /// The part a message came from.
+    /// Returns the internal consumer that delivered a message.
     pub(crate) fn of(&self, id: &MessageId, topic: Option<&str>) -> Result<Arc<Part>> {
         let parts = self.parts.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(topic) = topic {
@@ -300,7 +306,8 @@ impl Parts {
         }
     }
 
-    /// Takes the next message there is, asking for one where the receiver queues are of size 0.
+    /// Removes the next available message. With a receiver queue size of 0, requests a message from
+    /// the broker if none is available.
     pub(crate) fn try_take(&self) -> Option<ReceivedMessage> {
         let message = self.inbox.try_take();
         if message.is_some() || self.config.receiver_queue_size > 0 {
@@ -310,7 +317,7 @@ impl Parts {
     }
 }
 
-/// Asks for new partitions now and then, until the consumer is gone.
+/// Spawns a task that polls for new partitions every `period`, until the consumer is dropped.
 pub(crate) fn watch_partitions(parts: &Arc<Parts>, period: Duration) -> tokio::task::AbortHandle {
     let watched = Arc::downgrade(parts);
     let task = async move {

@@ -1,4 +1,4 @@
-//! Sockets: two tasks for each connection, one that reads and one that writes.
+//! The client's socket IO, with one reader task and one writer task per connection.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -15,37 +15,39 @@ use crate::core::ConnKey;
 use crate::driver::Shared;
 use crate::error::{Error, Result};
 
-/// Bytes that one write is given at most, and a piece more.
+/// Number of bytes collected for one write. The last buffer may exceed this limit.
 const WRITE_BYTES: usize = 512 * 1024;
 
-/// Pieces that one write is given at most.
+/// Maximum number of buffers in one vectored write.
 const WRITE_PIECES: usize = 64;
 
-/// The largest frame taken; see the same in the machine.
+/// Maximum size in bytes of an accepted frame, the same as in the state machine's connections.
 const MAX_FRAME: usize = 256 * 1024 * 1024;
 
-/// The start of a TLS alert, with which a TLS port answers a plain CONNECT. As the size of a frame it is above [`MAX_FRAME`].
+/// The first bytes of a TLS alert, which a TLS port sends in response to a plain CONNECT. Read as a
+/// frame size, they exceed [`MAX_FRAME`].
 const TLS_ALERT: [u8; 2] = [0x15, 0x03];
 
 pub(crate) type Reader = Box<dyn AsyncRead + Send + Unpin>;
 pub(crate) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// A stream that is being opened: what is read from the broker, and what is written to it.
+/// A future that opens a stream to a broker and yields its read half and write half.
 pub type StreamFuture<'a> = Pin<Box<dyn Future<Output = io::Result<(Reader, Writer)>> + Send + 'a>>;
 
-/// The brokers behind [`ClientBuilder::other_brokers`](crate::ClientBuilder::other_brokers).
+/// Provides streams to additional brokers for
+/// [`ClientBuilder::other_brokers`](crate::ClientBuilder::other_brokers).
 pub trait OtherBrokers: Send + Sync {
-    /// A name of the broker that serves a topic now; `None` for the broker of the client's own connection. The client
-    /// is locked during the call, so it must not block.
+    /// Returns a name for the broker that currently serves `topic`, or `None` for the broker of the
+    /// client's own connection. The client is locked during the call, so it must not block.
     fn broker_of(&self, topic: &str) -> Option<String>;
     /// Opens a stream of the binary protocol to the broker of that name.
     fn open<'a>(&'a self, broker: &'a str) -> StreamFuture<'a>;
 }
 
-/// The connection of a client that its application has provided.
+/// A connection that the application has supplied to the client.
 pub(crate) struct Provided {
     stream: Mutex<Option<(Reader, Writer)>>,
-    /// The URL that stands for the stream, and the brokers that all other URLs stand for.
+    /// The placeholder URL of the supplied stream, and the provider of streams for all other URLs.
     pub(crate) others: Option<(String, Arc<dyn OtherBrokers>)>,
 }
 
@@ -57,7 +59,7 @@ impl Provided {
         }
     }
 
-    /// The other brokers, if `url` stands for one of them.
+    /// Returns the provider of other brokers, unless `url` refers to the supplied stream.
     fn other(&self, url: &str) -> Option<&dyn OtherBrokers> {
         let (own, others) = self.others.as_ref()?;
         (url != own).then_some(&**others)
@@ -73,17 +75,17 @@ impl Provided {
     }
 }
 
-/// What wakes the tasks of a connection.
+/// The notifications for a connection's reader and writer tasks.
 #[derive(Default)]
 pub(crate) struct Wakers {
-    /// There is something to write.
+    /// Signals the writer task that there is output.
     pub(crate) output: Notify,
     ended: Notify,
     closed: AtomicBool,
 }
 
 impl Wakers {
-    /// Ends both tasks.
+    /// Stops the connection's reader and writer tasks.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.output.notify_one();
@@ -95,7 +97,8 @@ impl Wakers {
     }
 }
 
-/// Connects, reads and writes until the connection is gone, and says so.
+/// Runs a connection: connects, reads and writes until it ends, and then reports the loss to the
+/// state machine.
 pub(crate) async fn run(shared: Arc<Shared>, conn: ConnKey, url: String, wakers: Arc<Wakers>) {
     let connecting = tokio::time::timeout(shared.connection_timeout, connect(&shared, &url));
     let mut expects_tls = false;
@@ -151,7 +154,7 @@ pub(crate) async fn connect(shared: &Shared, url: &str) -> Result<(Reader, Write
     open(shared, address.trim_end_matches('/'), scheme != "pulsar").await
 }
 
-/// A stream to `host:port`, with the client's TLS if `secure`.
+/// Opens a TCP stream to `host:port`, using the client's TLS settings if `secure` is set.
 pub(crate) async fn open(shared: &Shared, address: &str, secure: bool) -> Result<(Reader, Writer)> {
     let fault = |error: io::Error| Error::Connection(error.to_string());
     let stream = TcpStream::connect(address).await.map_err(fault)?;
@@ -227,20 +230,20 @@ async fn write(shared: Arc<Shared>, conn: ConnKey, mut writer: Writer, wakers: A
         }
         let end = tokio::select! {
             end = write_all(&mut writer, &mut pieces) => end,
-            // A socket that takes nothing does not hold up the end.
+            // A write blocked on a full socket must not delay closing.
             () = closed(&wakers) => return,
         };
         if end.is_err() {
-            // The reader finds out too, and says why.
+            // Wake the reader task, which reports the loss of the connection.
             return wakers.ended.notify_one();
         }
         pieces.clear();
     }
-    // What cannot be said any more is not missed.
+    // The connection is closing anyway, so a shutdown error is ignored.
     drop(writer.shutdown().await);
 }
 
-/// Until the connection is to end. A wake-up for more output is not one.
+/// Waits until the connection is closed, ignoring notifications of new output.
 async fn closed(wakers: &Wakers) {
     while !wakers.is_closed() {
         wakers.output.notified().await;

@@ -1,4 +1,4 @@
-//! One consumer of the machine, as the rim sees it.
+//! The async handle of one consumer in the state machine, for a single topic, partition or segment.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +16,7 @@ use crate::error::{Error, Result};
 use crate::id::MessageId;
 use crate::inbox::Inbox;
 
-/// What is known of a part.
+/// The lifecycle state of a single-partition consumer.
 #[derive(Debug, Clone)]
 pub(crate) enum PartState {
     Opening,
@@ -24,7 +24,7 @@ pub(crate) enum PartState {
     Ended(Error),
 }
 
-/// Given the messages that a part gives up.
+/// Receives the messages that a consumer hands over for the dead-letter topic.
 pub(crate) trait DeadLetterSink: Send + Sync {
     fn give_up(&self, part: &Arc<Part>, messages: Vec<ReceivedMessage>);
 }
@@ -36,10 +36,10 @@ pub(crate) struct Part {
     client: Client,
     key: OnceLock<ConsumerKey>,
     pub(crate) topic: Arc<str>,
-    /// Whether it is among the ready ones of its inbox.
+    /// Whether this consumer is in its inbox's list of consumers that have messages.
     pub(crate) listed: AtomicBool,
     inbox: Arc<Inbox>,
-    /// Whether its end is the end of the whole.
+    /// Whether this consumer's failure ends the whole multi-topic consumer.
     essential: bool,
     state: watch::Sender<PartState>,
     active: AtomicBool,
@@ -49,7 +49,8 @@ pub(crate) struct Part {
     dead_letters: Option<Arc<dyn DeadLetterSink>>,
 }
 
-/// The machine's events for a part. It does not keep the part: the consumer does.
+/// Forwards the state machine's events to a single-partition consumer. The reference is weak, so it
+/// does not keep that consumer alive.
 struct Sink(Weak<Part>);
 
 impl ConsumerSink for Sink {
@@ -67,7 +68,7 @@ impl ConsumerSink for Sink {
 }
 
 impl Part {
-    /// Opens a consumer in the machine. [`ready`](Self::ready) waits until it is subscribed.
+    /// Opens a consumer in the state machine. [`ready`](Self::ready) waits until it is subscribed.
     pub(crate) fn open(
         client: &Client,
         config: ConsumerConfig,
@@ -97,7 +98,7 @@ impl Part {
             }
             let key = inner.machine.open_consumer(now, config);
             inner.consumers.insert(key, sink);
-            // Set once, here.
+            // This is the only place that sets the key, so it cannot fail.
             let _ = part.key.set(key);
         });
         if part.key.get().is_none() {
@@ -117,12 +118,12 @@ impl Part {
                     opening
                 });
             }
-            // The machine's own affair.
+            // The state machine retries a failed SUBSCRIBE itself.
             ConsumerEvent::SubscribeFailed(_) => {}
             ConsumerEvent::Answer { call, result } => {
                 let waiting = self.lock_answers().remove(&call);
                 if let Some(waiting) = waiting {
-                    // Whoever does not wait any more does not want to know.
+                    // The caller may have stopped waiting, so a send error is ignored.
                     let _ = waiting.send(result);
                 }
             }
@@ -156,7 +157,7 @@ impl Part {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Until it is subscribed for the first time.
+    /// Waits until the consumer has subscribed for the first time, or has failed.
     pub(crate) async fn ready(&self) -> Result<()> {
         let mut state = self.state.subscribe();
         let known = state
@@ -169,7 +170,7 @@ impl Part {
         }
     }
 
-    /// Why it has ended, if it has.
+    /// Returns the reason why the consumer has ended, if it has.
     pub(crate) fn ended(&self) -> Option<Error> {
         match &*self.state.borrow() {
             PartState::Ended(error) => Some(error.clone()),
@@ -177,7 +178,7 @@ impl Part {
         }
     }
 
-    /// Does something with the consumer; `None` if it is gone.
+    /// Runs `run` on the consumer's state machine. Returns `None` if the consumer no longer exists.
     pub(crate) fn with<R>(
         &self,
         run: impl FnOnce(&mut Consumer, Nanos, &mut ConsumerWire<'_>) -> R,
@@ -194,7 +195,7 @@ impl Part {
         self.with(|consumer, now, wire| consumer.take(now, wire))?
     }
 
-    /// Asks something of the consumer and waits for its answer, over reconnects if need be.
+    /// Starts a call on the consumer and waits for its result, across reconnects if necessary.
     pub(crate) async fn call(
         &self,
         ask: impl FnOnce(&mut Consumer, Nanos, Call, &mut ConsumerWire<'_>),
@@ -219,7 +220,7 @@ impl Part {
         self.acknowledge_unasked(ids)
     }
 
-    /// Acknowledges without waiting for anything.
+    /// Acknowledges messages without waiting for the broker's response.
     pub(crate) fn acknowledge_unasked(&self, ids: &[MessageId]) -> Result<()> {
         self.with(|consumer, now, wire| consumer.acknowledge(now, ids, None, wire))
             .ok_or_else(|| self.ended().unwrap_or(Error::Closed("the consumer")))
@@ -253,7 +254,8 @@ impl Part {
         self.end_of_topic.load(Ordering::Acquire)
     }
 
-    /// Counts, after the account of permits was checked; `None` if the consumer is gone.
+    /// Returns the consumer's statistics, or `None` if it no longer exists. Debug builds also check
+    /// the permit accounting.
     pub(crate) fn stats(&self) -> Option<ConsumerStats> {
         self.with(|consumer, _, _| {
             debug_assert_eq!(consumer.audit().map(drop), Ok(()));
@@ -264,7 +266,7 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // Nobody waits for the answer.
+        // Close the consumer without waiting for the response.
         self.with(|consumer, now, wire| consumer.close(now, Call::MAX, wire));
     }
 }

@@ -1,7 +1,8 @@
-//! A producer of all partitions of a topic.
+//! The producer of a partitioned topic, which uses one internal producer per partition.
 //!
-//! A send is admitted before its partition is chosen; the producers of partitions only carry what was admitted. What was reserved travels
-//! with the message, also from a producer that has ended to the one that takes its place, and is given back where the send ends.
+//! A send reserves its memory before its partition is chosen, so the internal producers apply no
+//! limits of their own. The reservation stays with the message, even when it moves from a failed
+//! producer to its replacement, and is released when the send completes.
 
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -18,14 +19,15 @@ use crate::routing::Router;
 use crate::send::SendTicket;
 use crate::topic::TopicName;
 
-/// Attempts to send one message, each with a producer opened anew.
+/// Maximum number of attempts to queue one message. Each retry opens a new producer for the
+/// partition.
 const ATTEMPTS: usize = 3;
 
 struct Inner {
     client: Client,
     topic: TopicName,
     settings: Settings,
-    /// By partition; `None` while nothing was sent there, or its producer has ended.
+    /// The producer of each partition. `None` if it has not been started yet or has failed.
     partitions: RwLock<Vec<Option<Arc<Opened>>>>,
     router: Mutex<Router>,
 }
@@ -43,7 +45,7 @@ impl Partitioned {
         partitions: u32,
     ) -> Result<Self> {
         let delay = settings.config.batching.map(|b| b.max_publish_delay);
-        // The lower half of a draw.
+        // Use the lower 32 bits of a random number.
         let seed = (client.shared().draw() & u64::from(u32::MAX)) as u32;
         let router = Router::new(settings.routing.clone(), settings.hashing, delay, seed);
         let interval = settings.auto_update_partitions;
@@ -71,7 +73,7 @@ impl Partitioned {
         Ok(Self { inner, updates })
     }
 
-    /// Until all partitions that were opened are open.
+    /// Waits until all started partition producers are open.
     pub(crate) async fn ready(&self) -> Result<()> {
         for opened in self.opened() {
             opened.ready().await?;
@@ -79,7 +81,7 @@ impl Partitioned {
         Ok(())
     }
 
-    /// The partition that a message goes to.
+    /// Returns the partition that a message is routed to.
     pub(crate) fn route(&self, message: &OutgoingMessage) -> Result<u32> {
         let inner = &self.inner;
         let now = inner.client.shared().now();
@@ -98,12 +100,13 @@ impl Partitioned {
         })
     }
 
-    /// The producer of a partition, opened now if there is none that works.
+    /// Returns the producer of a partition, opening a new one if there is none or it has failed.
     pub(crate) fn producer_of(&self, partition: u32) -> Result<Arc<Opened>> {
         self.inner.partition(partition)
     }
 
-    /// Sends a message that was admitted. `Err` gives nothing back twice: the ticket is dropped with what it reserved.
+    /// Sends a message that has already been admitted. On error the ticket is dropped, which
+    /// releases its reservation exactly once.
     pub(crate) fn send(&self, message: OutgoingMessage, ticket: SendTicket) -> Result<()> {
         let inner = &self.inner;
         let shared = inner.client.shared();
@@ -122,7 +125,8 @@ impl Partitioned {
                 error,
             } = *refused;
             match error {
-                // It ended a moment ago. What is reserved stays with the send; a producer that failed is not kept.
+                // The partition's producer has just failed. Discard it, and keep the reservation
+                // with the message for the retry.
                 Error::Closed(_) if !shared.is_closed() => {
                     last = opened.ended().unwrap_or(Error::Closed("the producer"));
                     if !matches!(
@@ -142,7 +146,8 @@ impl Partitioned {
     }
 
     pub(crate) async fn flush(&self) -> Result<()> {
-        // All at once: the last batch of each is on its way before the first is waited for.
+        // Start all flushes before awaiting any, so that the last batch of every partition is sent
+        // concurrently.
         let mut flushes: Vec<_> = self
             .opened()
             .into_iter()
@@ -221,7 +226,7 @@ impl Inner {
         Opened::new(&self.client, config).map(Arc::new)
     }
 
-    /// More partitions have come.
+    /// Extends the list of partitions to `count`, opening their producers unless they start lazily.
     fn grow(&self, count: u32) -> Result<()> {
         let known = u32::try_from(self.read().len()).unwrap_or(u32::MAX);
         let lazy = self.settings.lazy_partitions;
@@ -254,7 +259,7 @@ impl Inner {
         }
     }
 
-    /// The producer of a partition, opened now if there is none that works.
+    /// Returns the producer of a partition, opening a new one if there is none or it has failed.
     fn partition(&self, partition: u32) -> Result<Arc<Opened>> {
         let at = partition as usize;
         let there = self.read().get(at).cloned().flatten();
@@ -263,7 +268,8 @@ impl Inner {
         {
             return Ok(opened);
         }
-        // Opened without the lock, behind which the drop of another could close it again.
+        // Open the producer before taking the lock. If another task wins the race, this producer is
+        // dropped and thereby closed.
         let new = self.open(partition)?;
         let mut partitions = self
             .partitions
@@ -280,7 +286,7 @@ impl Inner {
         Ok(new)
     }
 
-    /// This producer has ended: the next send opens another.
+    /// Removes a failed partition producer, so that the next send opens a new one.
     fn forget(&self, partition: u32, ended: &Arc<Opened>) {
         let mut partitions = self
             .partitions

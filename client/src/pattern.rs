@@ -1,6 +1,7 @@
-//! Consumers of all topics whose names match.
+//! Topic discovery for consumers that subscribe to a pattern.
 //!
-//! The broker is asked to watch the topics (PIP-145); where it does not, and in any case now and then, it is asked for the list.
+//! The client asks the broker to watch the namespace's topic list (PIP-145). It also polls the list
+//! periodically, which is the only mechanism if the broker does not support watching.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,31 +18,32 @@ use crate::error::{Error, Result};
 use crate::multi::{Parts, SHORTEST_PERIOD};
 use crate::topic::TopicName;
 
-/// Which topics a pattern consumer takes.
+/// The kinds of topics that a pattern consumer subscribes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum RegexSubscriptionMode {
-    /// Persistent ones.
+    /// Only persistent topics.
     #[default]
     PersistentOnly,
-    /// Non-persistent ones.
+    /// Only non-persistent topics.
     NonPersistentOnly,
-    /// Both.
+    /// Both persistent and non-persistent topics.
     AllTopics,
 }
 
 /// A pattern over the topics of one namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct TopicPattern {
-    /// `tenant/namespace`.
+    /// The namespace, as `tenant/namespace`.
     pub(crate) namespace: String,
-    /// As the broker is told: without `persistent://`.
+    /// The pattern as sent to the broker, without `persistent://`.
     pub(crate) text: String,
     regex: Regex,
     mode: RegexSubscriptionMode,
 }
 
 impl TopicPattern {
-    /// `tenant/namespace/regex`, with or without `persistent://`, or a regular expression alone for `public/default`.
+    /// Parses `tenant/namespace/regex`, with or without `persistent://`. A bare regular expression
+    /// refers to `public/default`.
     pub(crate) fn parse(pattern: &str, mode: RegexSubscriptionMode) -> Result<Self> {
         let invalid = |reason: String| Error::Config {
             setting: "topics_pattern",
@@ -78,7 +80,7 @@ impl TopicPattern {
         }
     }
 
-    /// The topic, partitions taken together, if it matches.
+    /// Returns the topic's name without any partition suffix, if it matches the pattern.
     fn matching(&self, topic: &str) -> Option<TopicName> {
         let topic = TopicName::parse(topic).ok()?.base();
         let (_, local) = topic.as_str().split_once("://")?;
@@ -87,12 +89,12 @@ impl TopicPattern {
             RegexSubscriptionMode::NonPersistentOnly => !topic.is_persistent(),
             RegexSubscriptionMode::AllTopics => true,
         };
-        // What brokers keep for themselves.
+        // System topics never match.
         let own = topic.local().starts_with("__") || local.contains("/__change_events");
         (wanted && !own && self.regex.is_match(local)).then_some(topic)
     }
 
-    /// The topics that match now.
+    /// Fetches the topics that currently match the pattern.
     async fn list(&self, client: &Client) -> Result<BTreeSet<String>> {
         let topics = client
             .topics_of_namespace(&self.namespace, self.list_mode())
@@ -109,7 +111,7 @@ impl TopicPattern {
     }
 }
 
-/// Opens what matches and is not open, closes what is gone.
+/// Subscribes to newly matching topics, and closes the consumers of topics that no longer exist.
 pub(crate) async fn reconcile(
     client: &Client,
     parts: &Parts,
@@ -127,7 +129,7 @@ pub(crate) async fn reconcile(
     add(parts, found.difference(&known), later).await
 }
 
-/// One that cannot be opened does not keep the others from it; the error of the last is told.
+/// Subscribes to each topic, continuing after a failure. Returns the last error.
 async fn add(parts: &Parts, topics: impl Iterator<Item = &String>, later: bool) -> Result<()> {
     let mut result = Ok(());
     for topic in topics {
@@ -140,7 +142,8 @@ async fn add(parts: &Parts, topics: impl Iterator<Item = &String>, later: bool) 
     result
 }
 
-/// Keeps a consumer's topics what the pattern says, until the consumer is gone.
+/// Spawns a task that keeps a consumer's topics in sync with the pattern, until the consumer is
+/// dropped.
 pub(crate) fn keep(
     client: &Client,
     parts: &Arc<Parts>,
@@ -165,7 +168,7 @@ pub(crate) fn keep(
                     let known: BTreeSet<String> = parts.topics().into_iter().collect();
                     add(&parts, pattern.of(&added).difference(&known), true).await
                 }
-                // No watch: the list will do.
+                // The watcher failed, so fall back to polling the topic list.
                 Some(Err(error)) => {
                     tracing::debug!(pattern = pattern.text, %error, "watching topics");
                     drop(parts);
@@ -205,10 +208,11 @@ async fn poll(
     }
 }
 
-/// Most changes of a namespace that wait to be followed; what comes beyond is found when the list is asked for the next time.
+/// Maximum number of queued topic list updates. Further updates are dropped, and the next poll of
+/// the list finds their changes.
 const MAX_CHANGES: usize = 1_024;
 
-/// Ends the watch when the task ends.
+/// Closes the topic list watcher when its task ends.
 struct Watch(Client, WatchKey);
 
 impl Drop for Watch {
@@ -221,11 +225,11 @@ impl Drop for Watch {
     }
 }
 
-/// What the watch tells is read at once by the one task; each message is one change of the namespace.
+/// Starts a topic list watcher. Returns the channel of its updates and a guard that closes it.
 fn watch(client: &Client, pattern: &TopicPattern) -> (mpsc::Receiver<Watched>, Option<Watch>) {
     let (sender, changes) = mpsc::channel(MAX_CHANGES);
     if pattern.mode != RegexSubscriptionMode::PersistentOnly {
-        // Watches never tell of others.
+        // Brokers watch only persistent topics.
         return (changes, None);
     }
     let key = client.shared().with(|inner, now| {

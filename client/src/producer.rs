@@ -1,4 +1,4 @@
-//! Producers.
+//! [`Producer`], the asynchronous API for publishing messages.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::send::{Admitted, Done, Promise, SendFuture, SendTicket};
 use crate::sink::ProducerSink;
 use crate::topic::TopicName;
 
-/// What is known of a producer.
+/// The lifecycle state of a producer.
 #[derive(Debug, Clone)]
 pub(crate) enum ProducerState {
     Opening,
@@ -31,7 +31,7 @@ pub(crate) enum ProducerState {
     Ended(Error),
 }
 
-/// One producer of the machine.
+/// The async handle of one producer in the client's state machine.
 pub(crate) struct Opened {
     client: Client,
     pub(crate) key: ProducerKey,
@@ -57,7 +57,7 @@ impl Opened {
         })
     }
 
-    /// Until it is open.
+    /// Waits until the producer is open, or has failed.
     pub(crate) async fn ready(&self) -> Result<()> {
         let mut state = self.state.clone();
         let known = state
@@ -70,7 +70,7 @@ impl Opened {
         }
     }
 
-    /// Why it has ended, if it has.
+    /// Returns the reason why the producer has ended, if it has.
     pub(crate) fn ended(&self) -> Option<Error> {
         match &*self.state.borrow() {
             ProducerState::Ended(error) => Some(error.clone()),
@@ -101,7 +101,7 @@ impl Opened {
         let shared = self.client.shared();
         shared.with(|inner, now| inner.machine.close_producer(now, self.key));
         let mut state = self.state.clone();
-        // An error says that the client is gone, and the producer with it.
+        // An error means that the client has been dropped, and the producer with it.
         drop(
             state
                 .wait_for(|state| matches!(state, ProducerState::Ended(_)))
@@ -118,24 +118,25 @@ impl Drop for Opened {
 }
 
 pub(crate) enum Target {
-    /// A topic without partitions, or a scalable one, whose segments the machine takes care of.
+    /// A non-partitioned topic, or a scalable topic, whose segments the state machine manages.
     Single(Opened),
     Partitioned(Partitioned),
 }
 
-/// A producer without its schema.
+/// The part of a producer that does not depend on the schema's value type.
 pub(crate) struct ProducerCore {
     pub(crate) client: Client,
     pub(crate) topic: TopicName,
     pub(crate) target: Target,
-    /// One for each message of `max_pending_messages`.
+    /// A semaphore with one permit per message allowed by `max_pending_messages`.
     pub(crate) places: Option<Arc<Semaphore>>,
     pub(crate) limit: usize,
     pub(crate) block: bool,
 }
 
 impl ProducerCore {
-    /// Admits a send: on the caller's task, before any lock and any queue.
+    /// Reserves memory and a pending-message slot for a send. This runs on the caller's task,
+    /// before any lock or queue is involved.
     pub(crate) async fn admit(&self, letter: &Letter, may_wait: bool) -> Result<Admitted> {
         let bytes = charge(letter.message.payload.len());
         let reservation = admit(self.client.memory(), bytes, may_wait).await?;
@@ -153,7 +154,7 @@ impl ProducerCore {
         Ok(Admitted { reservation, place })
     }
 
-    /// The same on a thread.
+    /// Like `admit`, but blocks the calling thread.
     fn admit_blocking(&self, letter: &Letter, may_wait: bool) -> Result<Admitted> {
         let bytes = charge(letter.message.payload.len());
         let reservation = admit_blocking(self.client.memory(), bytes, may_wait)?;
@@ -208,7 +209,8 @@ impl ProducerCore {
         self.promise(letter, admitted)
     }
 
-    /// Accounts for the message and sends it, whatever room there is: for what releases memory elsewhere.
+    /// Sends a message even if the memory limit is reached, while still charging it. For sends that
+    /// release memory elsewhere.
     fn send_accounted(&self, letter: Letter) -> Result<SendFuture> {
         let bytes = charge(letter.message.payload.len());
         let reservation = self.client.memory().force_reserve(bytes);
@@ -251,18 +253,20 @@ impl ProducerCore {
     }
 }
 
-/// Sends messages to a topic, all partitions of it if it has some. Clones are the same producer; when the last one is dropped it
-/// is closed, once what was sent has its end.
+/// Publishes messages to a topic, including all its partitions. Clones refer to the same producer.
+/// When the last clone is dropped, the producer is closed after its pending sends have completed.
 pub struct Producer<T> {
     pub(crate) core: Arc<ProducerCore>,
     pub(crate) schema: Arc<dyn Schema<Value = T>>,
 }
 
 impl<T: 'static> Producer<T> {
-    /// Sends a message: it is encoded, admitted - which may wait for room - and queued. What comes back is its receipt to be.
+    /// Encodes a message, reserves memory for it (which may wait) and queues it. Returns a future
+    /// for its receipt.
     ///
     /// # Errors
-    /// If the value cannot be encoded, there is no room and it may not wait, or the producer is closed.
+    /// If the value cannot be encoded, a limit is reached and the send may not wait, or the
+    /// producer is closed.
     pub async fn send(&self, message: impl Into<Outgoing<T>>) -> Result<SendFuture> {
         self.core.send(self.encode(message)?).await
     }
@@ -285,37 +289,42 @@ impl<T: 'static> Producer<T> {
     /// Sends a message and waits until it is stored.
     ///
     /// # Errors
-    /// As [`send`](Self::send), or what became of the message.
+    /// As [`send`](Self::send), or if the send fails after it was queued.
     pub async fn send_and_wait(&self, message: impl Into<Outgoing<T>>) -> Result<MessageId> {
         self.send(message).await?.await
     }
 
-    /// The same as [`send`](Self::send), but never waits.
+    /// Like [`send`](Self::send), but never waits.
     ///
     /// # Errors
-    /// As [`send`](Self::send); [`Error::MemoryBufferIsFull`] or [`Error::ProducerQueueIsFull`] where there is no room.
+    /// As [`send`](Self::send). [`Error::MemoryBufferIsFull`] or [`Error::ProducerQueueIsFull`] if
+    /// a limit is reached.
     pub fn try_send(&self, message: impl Into<Outgoing<T>>) -> Result<SendFuture> {
         self.core.try_send(self.encode(message)?)
     }
 
-    /// Sends a message that is encoded already, accounted for and never refused for want of room: dead letters.
+    /// Sends an already encoded dead letter. It is charged to the memory limit but never rejected
+    /// by it.
     pub(crate) fn send_accounted(&self, letter: Letter) -> Result<SendFuture> {
         self.core.send_accounted(letter)
     }
 
-    /// Sends from a thread outside of async, which waits for room where `block_if_queue_full` is set.
+    /// Sends from synchronous code. If `block_if_queue_full` is set, blocks the thread while a
+    /// limit is reached.
     ///
     /// # Errors
-    /// As [`send`](Self::send); [`Error::WouldBlock`] if it had to wait on a thread of a runtime.
+    /// As [`send`](Self::send). [`Error::WouldBlock`] if it would have to block a thread of a tokio
+    /// runtime.
     pub fn send_blocking(&self, message: impl Into<Outgoing<T>>) -> Result<SendFuture> {
         self.core.send_blocking(self.encode(message)?)
     }
 
-    /// Sends and calls back with what became of the message, in the order of sending. Waits for room as
-    /// [`send_blocking`](Self::send_blocking) does; sends issued in the callback never wait.
+    /// Sends a message and passes the result to `callback`. Callbacks run in send order. Blocks
+    /// like [`send_blocking`](Self::send_blocking), except that sends made inside a callback never
+    /// wait.
     ///
     /// # Errors
-    /// As [`send_blocking`](Self::send_blocking); the callback is not called then.
+    /// As [`send_blocking`](Self::send_blocking). The callback is then not called.
     pub fn send_with(
         &self,
         message: impl Into<Outgoing<T>>,
@@ -325,7 +334,7 @@ impl<T: 'static> Producer<T> {
         self.core.send_with(message, Box::new(callback))
     }
 
-    /// Waits until everything that was sent before has its end, and the callbacks of those sends have returned.
+    /// Waits until all earlier sends have completed and their callbacks have returned.
     ///
     /// # Errors
     /// If the producer is closed.
@@ -333,10 +342,10 @@ impl<T: 'static> Producer<T> {
         self.core.flush().await
     }
 
-    /// Waits for what was sent, then closes the producer.
+    /// Waits for the pending sends, then closes the producer.
     ///
     /// # Errors
-    /// If it was closed already.
+    /// If the producer was already closed.
     pub async fn close(&self) -> Result<()> {
         let flushed = self.flush().await;
         self.core.close().await;
@@ -349,7 +358,8 @@ impl<T: 'static> Producer<T> {
         self.core.topic.as_str()
     }
 
-    /// Name of the producer; of a partitioned topic, that of its first partition's.
+    /// Returns the producer's name. For a partitioned topic, this is the name of the first
+    /// partition's producer.
     #[must_use]
     pub fn name(&self) -> String {
         let name = |opened: &Opened| match &*opened.state.borrow() {
@@ -364,7 +374,8 @@ impl<T: 'static> Producer<T> {
         }
     }
 
-    /// The version under which the broker has the schema; empty without, and of a partitioned topic.
+    /// Returns the version under which the broker registered the schema. Empty without a schema,
+    /// and for a partitioned topic.
     #[must_use]
     pub fn schema_version(&self) -> Bytes {
         match &self.core.target {
@@ -376,7 +387,8 @@ impl<T: 'static> Producer<T> {
         }
     }
 
-    /// The highest sequence id known to be stored; -1 if none. Of a partitioned topic, the highest of all partitions.
+    /// Returns the highest sequence id known to be stored, or -1 if none. For a partitioned topic,
+    /// this is the maximum over all partitions.
     #[must_use]
     pub fn last_sequence_id(&self) -> i64 {
         let shared = self.core.client.shared();
@@ -399,7 +411,8 @@ impl<T: 'static> Producer<T> {
         }
     }
 
-    /// Whether the producer is connected now; of a partitioned topic, to all partitions that are in use.
+    /// Returns whether the producer is connected. For a partitioned topic, all partitions in use
+    /// must be connected.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         let shared = self.core.client.shared();
@@ -413,8 +426,9 @@ impl<T: 'static> Producer<T> {
         }
     }
 
-    /// The broker's last refusal of a send or of the producer, unless a receipt has come since; of a partitioned topic, that of
-    /// any partition. The producer tries again after a refusal, so this is where the cause of an [`Error::Timeout`] is found.
+    /// Returns the broker's latest rejection of a send or of the producer, unless a receipt has
+    /// arrived since. For a partitioned topic, returns that of any partition. The producer retries
+    /// after a rejection, so this often explains an [`Error::Timeout`].
     #[must_use]
     pub fn last_refusal(&self) -> Option<Error> {
         let shared = self.core.client.shared();
@@ -428,7 +442,7 @@ impl<T: 'static> Producer<T> {
         }
     }
 
-    /// Partitions of the topic, as far as is known; 0 if it has none.
+    /// Returns the topic's last known number of partitions, or 0 if it is not partitioned.
     #[must_use]
     pub fn partitions(&self) -> u32 {
         match &self.core.target {
@@ -437,13 +451,14 @@ impl<T: 'static> Producer<T> {
         }
     }
 
-    /// A [`Sink`](futures_sink::Sink) of messages, of which `room` may be without receipt; flushing it waits for all receipts.
+    /// Returns a [`Sink`](futures_sink::Sink) of messages that allows up to `room` pending sends.
+    /// Flushing it waits for all receipts.
     #[must_use]
     pub fn sink(&self, room: usize) -> ProducerSink<T> {
         ProducerSink::new(self.clone(), room)
     }
 
-    /// The client it belongs to.
+    /// Returns the client that created this producer.
     #[must_use]
     pub fn client(&self) -> &Client {
         &self.core.client

@@ -1,4 +1,4 @@
-//! Settings of producers.
+//! [`ProducerBuilder`], which configures and creates producers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub struct ProducerBuilder<T> {
     pub(crate) settings: Settings,
 }
 
-/// What does not depend on the schema.
+/// The settings of a [`ProducerBuilder`] that do not depend on the schema's value type.
 #[derive(Debug, Clone)]
 pub(crate) struct Settings {
     pub(crate) config: ProducerConfig,
@@ -58,7 +58,7 @@ impl ProducerBuilder<Bytes> {
 }
 
 impl<T: 'static> ProducerBuilder<T> {
-    /// How values become bytes, and what the broker is told about it.
+    /// Sets the schema, which encodes values and is announced to the broker.
     #[must_use]
     pub fn schema<S: Schema>(self, schema: S) -> ProducerBuilder<S::Value> {
         ProducerBuilder {
@@ -69,21 +69,22 @@ impl<T: 'static> ProducerBuilder<T> {
         }
     }
 
-    /// Name of the producer, unique on the topic; the broker gives one if not set.
+    /// Sets the producer's name, which must be unique on the topic. By default the broker assigns a
+    /// name.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.settings.config.name = Some(name.into());
         self
     }
 
-    /// Whether others may produce at the same time. Shared if not set.
+    /// Sets whether other producers may publish at the same time. Default: Shared.
     #[must_use]
     pub fn access_mode(mut self, mode: AccessMode) -> Self {
         self.settings.config.access_mode = mode;
         self
     }
 
-    /// A property, shown in the broker's statistics.
+    /// Adds a producer property, which is shown in the broker's statistics.
     #[must_use]
     pub fn property(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         let pair = (name.into(), value.into());
@@ -91,7 +92,7 @@ impl<T: 'static> ProducerBuilder<T> {
         self
     }
 
-    /// Whether messages are sent in batches. True if not set.
+    /// Sets whether messages are sent in batches. Default: true.
     #[must_use]
     pub fn batching(mut self, enabled: bool) -> Self {
         let batching = self.settings.config.batching.unwrap_or_default();
@@ -99,25 +100,25 @@ impl<T: 'static> ProducerBuilder<T> {
         self
     }
 
-    /// Most messages in a batch. 1000 if not set.
+    /// Sets the maximum number of messages in a batch. Default: 1000.
     #[must_use]
     pub fn batching_max_messages(self, messages: usize) -> Self {
         self.batches(|batching| batching.max_messages = messages)
     }
 
-    /// Most bytes in a batch. 128 KiB if not set.
+    /// Sets the maximum size of a batch in bytes. Default: 128 KiB.
     #[must_use]
     pub fn batching_max_bytes(self, bytes: usize) -> Self {
         self.batches(|batching| batching.max_bytes = bytes)
     }
 
-    /// Longest wait of a message for others to share its batch. 1 ms if not set.
+    /// Sets the maximum time that a message waits for its batch to fill. Default: 1 ms.
     #[must_use]
     pub fn batching_max_publish_delay(self, delay: Duration) -> Self {
         self.batches(|batching| batching.max_publish_delay = nanos(delay))
     }
 
-    /// Whether a batch holds messages of one key only, as Key_Shared subscriptions need it.
+    /// Sets whether each batch holds messages of only one key, as Key_Shared subscriptions require.
     #[must_use]
     pub fn batching_by_key(self, by_key: bool) -> Self {
         self.batches(|batching| batching.by_key = by_key)
@@ -130,95 +131,105 @@ impl<T: 'static> ProducerBuilder<T> {
         self
     }
 
-    /// How payloads are compressed. Not at all if not set.
+    /// Sets the compression algorithm for payloads. Default: none.
     #[must_use]
     pub fn compression(mut self, compression: CompressionType) -> Self {
         self.settings.config.compression = compression;
         self
     }
 
-    /// Whether messages larger than the broker takes are sent in chunks. Not together with batching.
+    /// Sets whether messages above the broker's maximum size are split into chunks. Cannot be
+    /// combined with batching.
     #[must_use]
     pub fn chunking(mut self, enabled: bool) -> Self {
         self.settings.config.chunking = enabled;
         self
     }
 
-    /// Most bytes of payload in a chunk; what the broker takes if not set.
+    /// Sets the maximum payload size of a chunk in bytes. Default: the broker's limit.
     #[must_use]
     pub fn chunk_max_message_size(mut self, bytes: usize) -> Self {
         self.settings.config.chunk_max_message_size = bytes;
         self
     }
 
-    /// Time until a send without receipt fails; zero: never. 30 s if not set.
+    /// Sets the time after which a send without a receipt fails. Zero disables the timeout.
+    /// Default: 30 s.
     #[must_use]
     pub fn send_timeout(mut self, time: Duration) -> Self {
         self.settings.config.send_timeout = nanos(time);
         self
     }
 
-    /// Most messages without receipt, over all partitions; 0, as if not set: only the client's memory limits them.
+    /// Sets the maximum number of messages without a receipt, over all partitions. With 0, the
+    /// default, only the client's memory limit applies.
     #[must_use]
     pub fn max_pending_messages(mut self, messages: usize) -> Self {
         self.settings.max_pending_messages = messages;
         self
     }
 
-    /// Whether a send waits for room where there is none, or fails with [`Error::MemoryBufferIsFull`] or
-    /// [`Error::ProducerQueueIsFull`]. True if not set. In the client's own callbacks no send waits, whatever is set.
+    /// Sets whether a send waits when a limit is reached, instead of failing with
+    /// [`Error::MemoryBufferIsFull`] or [`Error::ProducerQueueIsFull`]. Default: true. Sends inside
+    /// the client's callbacks never wait.
     #[must_use]
     pub fn block_if_queue_full(mut self, block: bool) -> Self {
         self.settings.block_if_queue_full = block;
         self
     }
 
-    /// Sequence id of the first message; behind the last that the broker knows if not set.
+    /// Sets the sequence id of the first message. By default, ids continue after the last id that
+    /// the broker knows.
     #[must_use]
     pub fn initial_sequence_id(mut self, sequence_id: u64) -> Self {
         self.settings.config.initial_sequence_id = Some(sequence_id);
         self
     }
 
-    /// A subscription that is made along with the producer.
+    /// Sets a subscription to create together with the producer.
     #[must_use]
     pub fn initial_subscription_name(mut self, name: impl Into<String>) -> Self {
         self.settings.config.initial_subscription = Some(name.into());
         self
     }
 
-    /// Which partition messages go to.
+    /// Sets how messages are routed to partitions.
     #[must_use]
     pub fn routing_mode(mut self, mode: RoutingMode) -> Self {
         self.settings.routing = mode;
         self
     }
 
-    /// How keys choose partitions. Segments of a scalable topic are always chosen by Murmur3.
+    /// Sets the hash function that maps keys to partitions. The segments of a scalable topic always
+    /// use Murmur3.
     #[must_use]
     pub fn hashing_scheme(mut self, scheme: HashingScheme) -> Self {
         self.settings.hashing = scheme;
         self
     }
 
-    /// Whether producers of partitions are opened when the first message goes there. False if not set.
+    /// Sets whether a partition's producer is opened only when its first message is sent. Default:
+    /// false.
     #[must_use]
     pub fn lazy_start_partitioned_producers(mut self, lazy: bool) -> Self {
         self.settings.lazy_partitions = lazy;
         self
     }
 
-    /// How often the broker is asked for new partitions; `None`: never. 60 s if not set.
+    /// Sets how often the broker is polled for new partitions. `None` disables polling. Default: 60
+    /// s.
     #[must_use]
     pub fn auto_update_partitions(mut self, interval: Option<Duration>) -> Self {
         self.settings.auto_update_partitions = interval;
         self
     }
 
-    /// Opens the producer. With [`AccessMode::WaitForExclusive`] that lasts until it is its turn.
+    /// Creates the producer. With [`AccessMode::WaitForExclusive`], waits until it has exclusive
+    /// access.
     ///
     /// # Errors
-    /// If a setting cannot be, or the broker refuses. A later attempt starts anew.
+    /// If a setting is invalid, or the broker rejects the producer. A failure is not cached, so a
+    /// later attempt starts afresh.
     pub async fn build(mut self) -> Result<Producer<T>> {
         let topic = TopicName::parse_any(&self.topic)?;
         self.settings.config.schema = self.schema.info().map(|info| info.to_proto());
@@ -231,7 +242,7 @@ impl<T: 'static> ProducerBuilder<T> {
             });
         }
         let partitions = match topic.partition_index() {
-            // A partition by its own name is a topic without partitions.
+            // A name with a partition suffix is treated as a non-partitioned topic.
             Some(_) => 0,
             None if topic.is_scalable() => 0,
             None => self.client.partitions(topic.as_str()).await?,
@@ -256,7 +267,8 @@ impl<T: 'static> ProducerBuilder<T> {
                 partitions,
             )?)
         };
-        // From here on dropping it closes what is open.
+        // If the wait below fails or is cancelled, dropping `core` closes the producers that were
+        // opened.
         let core = Arc::new(ProducerCore {
             client: self.client,
             topic,

@@ -1,4 +1,5 @@
-//! A scalable topic consumed as a queue: a Shared subscription on every segment of its layout, sealed ones too.
+//! Consumes a scalable topic as a queue, with a Shared subscription on every segment of its layout,
+//! including sealed segments.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -17,24 +18,26 @@ use crate::multi::Parts;
 use crate::part::Part;
 use crate::topic::TopicName;
 
-/// The time between two looks for segments whose consumers have ended.
+/// Interval between checks for segments whose consumers have failed.
 const RETRY_PERIOD: Duration = Duration::from_secs(1);
 
-/// Notices of new layouts that wait for a consumer. Further ones are dropped, since each makes it read the newest layout.
+/// Maximum number of queued layout notifications. Further ones are dropped, because any
+/// notification makes the consumer read the latest layout.
 const MAX_NOTICES: usize = 16;
 
-/// Keeps a consumer's parts equal to the segments of one topic.
+/// Keeps a consumer's internal consumers in sync with the segments of one scalable topic.
 struct Follower {
     client: Client,
     session: WatchKey,
     notices: mpsc::Receiver<Watched>,
-    /// The segments that have a part.
+    /// The names of the segments that have an internal consumer.
     open: BTreeSet<String>,
-    /// The highest epoch so far.
+    /// The highest layout epoch seen so far.
     epoch: u64,
 }
 
-/// Opens the parts of a topic and waits for them. For a scalable topic it returns the task that follows the layout.
+/// Subscribes to a topic's partitions or segments and waits until they are ready. For a scalable
+/// topic, returns the task that follows its layout.
 pub(crate) async fn add_topic(
     client: &Client,
     parts: &Arc<Parts>,
@@ -121,7 +124,8 @@ impl Follower {
         }
     }
 
-    /// Lets the next update open the segments again whose consumers have ended, and asks whether the topic still exists.
+    /// Removes failed segment consumers so that the next update reopens them, and refreshes the
+    /// layout to check that the topic still exists.
     fn forget_ended(&mut self, parts: &Parts) {
         for part in parts.all() {
             if let Some(error) = part.ended()
@@ -136,7 +140,8 @@ impl Follower {
         }
     }
 
-    /// Follows the newest layout, and returns the new parts. `later`: nothing in their segments may be missed.
+    /// Applies the latest layout and returns the newly opened segment consumers. With `later`, they
+    /// start at the earliest message.
     fn update(&mut self, parts: &Parts, later: bool) -> Result<Vec<Arc<Part>>> {
         let Some(layout) = self
             .client
@@ -145,7 +150,8 @@ impl Follower {
         else {
             return Ok(Vec::new()); // The session has ended, and the next notice says why.
         };
-        // A broker that is behind does not know the newest segments.
+        // Remove segments only for a current layout, because a lagging broker does not know the
+        // newest segments.
         if layout.epoch >= self.epoch {
             self.epoch = layout.epoch;
             let listed: BTreeSet<&String> = layout.segments().map(|it| &it.topic).collect();

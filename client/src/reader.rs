@@ -1,4 +1,4 @@
-//! Readers: consumers that keep their position themselves.
+//! Readers: consumers with a non-durable subscription that track their own position.
 
 use std::fmt;
 use std::pin::Pin;
@@ -40,7 +40,7 @@ impl<T: 'static> ReaderBuilder<T> {
         self
     }
 
-    /// How bytes become values.
+    /// Sets the schema that decodes payloads.
     #[must_use]
     pub fn schema<S: Schema>(self, schema: S) -> ReaderBuilder<S::Value> {
         ReaderBuilder {
@@ -50,15 +50,15 @@ impl<T: 'static> ReaderBuilder<T> {
         }
     }
 
-    /// Where it begins. Behind the last message if not set. A message of one partition says nothing of the others: they are read from
-    /// their beginning.
+    /// Sets the start position. Default: after the last message. A message id applies only to its
+    /// own partition, and the other partitions are read from the earliest message.
     #[must_use]
     pub fn start(mut self, start: StartPosition) -> Self {
         self.start = start;
         self
     }
 
-    /// Begins with what was published this long ago, to the second.
+    /// Starts with the messages published `duration` ago, with a resolution of one second.
     #[must_use]
     pub fn start_from_rollback_duration(mut self, duration: Duration) -> Self {
         self.start = StartPosition::Earliest;
@@ -66,13 +66,13 @@ impl<T: 'static> ReaderBuilder<T> {
         self
     }
 
-    /// Messages the broker may send ahead. 1000 if not set.
+    /// Sets the number of messages to prefetch. Default: 1000.
     #[must_use]
     pub fn receiver_queue_size(self, messages: u32) -> Self {
         self.set(|consumer| consumer.receiver_queue_size(messages))
     }
 
-    /// Reads the compacted view of the topic: of each key its last message.
+    /// Sets whether to read the compacted topic, which has the last message of each key.
     #[must_use]
     pub fn read_compacted(self, compacted: bool) -> Self {
         self.set(|consumer| consumer.read_compacted(compacted))
@@ -84,7 +84,7 @@ impl<T: 'static> ReaderBuilder<T> {
         self.set(|consumer| consumer.consumer_name(name))
     }
 
-    /// Name of its subscription; `reader-` and a number by chance if not set.
+    /// Sets the subscription name. Default: `reader-` followed by a random number.
     #[must_use]
     pub fn subscription_name(mut self, name: impl Into<String>) -> Self {
         self.subscription = Some(name.into());
@@ -97,7 +97,8 @@ impl<T: 'static> ReaderBuilder<T> {
         self.set(|consumer| consumer.property(name, value))
     }
 
-    /// Hash ranges of keys to read, both ends included; all if not set.
+    /// Restricts the reader to keys in the given inclusive hash ranges. By default all keys are
+    /// read.
     #[must_use]
     pub fn key_hash_ranges(self, ranges: impl IntoIterator<Item = (u16, u16)>) -> Self {
         self.set(|consumer| {
@@ -108,22 +109,22 @@ impl<T: 'static> ReaderBuilder<T> {
         })
     }
 
-    /// What becomes of encrypted messages.
+    /// Sets how the reader handles encrypted messages, which it cannot decrypt.
     #[must_use]
     pub fn crypto_failure_action(self, action: CryptoFailureAction) -> Self {
         self.set(|consumer| consumer.crypto_failure_action(action))
     }
 
-    /// Most messages of which some chunks are here and some are missing. 10 if not set.
+    /// Sets the maximum number of incomplete chunked messages that are buffered. Default: 10.
     #[must_use]
     pub fn max_pending_chunked_messages(self, messages: usize) -> Self {
         self.set(|consumer| consumer.max_pending_chunked_messages(messages))
     }
 
-    /// Opens the reader.
+    /// Creates the reader.
     ///
     /// # Errors
-    /// If a setting cannot be, or the broker refuses.
+    /// If a setting is invalid, or the broker rejects the reader.
     pub async fn build(mut self) -> Result<Reader<T>> {
         let name = self.subscription.take().unwrap_or_else(|| {
             let number = self.consumer.client.shared().draw();
@@ -148,25 +149,27 @@ impl<T> fmt::Debug for ReaderBuilder<T> {
     }
 }
 
-/// Reads a topic from a position of its own. It leaves nothing behind at the broker when it is dropped.
+/// Reads a topic from a chosen position. Its subscription is non-durable, so nothing remains at the
+/// broker after the reader is dropped.
 ///
-/// It is a [`Stream`] as well, which ends with the reader.
+/// A reader is also a [`Stream`], which ends when the reader is closed.
 pub struct Reader<T> {
     consumer: Consumer<T>,
 }
 
 impl<T: 'static> Reader<T> {
-    /// The next message. Dropping the future loses nothing.
+    /// Waits for the next message. This method is cancel safe.
     ///
     /// # Errors
-    /// If the reader is closed, or has come to its end.
+    /// If the reader is closed or has terminated.
     pub async fn next(&mut self) -> Result<Message<T>> {
         let message = self.consumer.receive().await?;
         self.passed(&message);
         Ok(message)
     }
 
-    /// The broker need not keep what was read.
+    /// Acknowledges a read message cumulatively, so that the broker need not retain it for this
+    /// reader.
     fn passed(&self, message: &Message<T>) {
         let id = message.id();
         if let Ok(part) = self.consumer.core.parts.of(&id, Some(message.topic())) {
@@ -176,43 +179,45 @@ impl<T: 'static> Reader<T> {
         }
     }
 
-    /// Whether there is a message that was not read.
+    /// Returns whether the topic has a message that this reader has not read.
     ///
     /// # Errors
-    /// If the broker refuses, or the reader is closed.
+    /// If the broker rejects the request, or the reader is closed.
     pub async fn has_message_available(&self) -> Result<bool> {
         self.consumer.has_message_available().await
     }
 
-    /// Goes on elsewhere. Of partitions: to an end or a time all, to a message its own.
+    /// Moves the reader to another position. For a partitioned topic, seeking to earliest, latest
+    /// or a time moves all partitions, and seeking to a message moves only that message's
+    /// partition.
     ///
     /// # Errors
-    /// If the broker refuses, or the reader is closed.
+    /// If the broker rejects the request, or the reader is closed.
     pub async fn seek(&mut self, position: StartPosition) -> Result<()> {
         self.consumer.seek(position).await
     }
 
-    /// The last message of the topic, or of each partition that holds any.
+    /// Returns the id of the last message of the topic, or of each non-empty partition.
     ///
     /// # Errors
-    /// If the broker refuses, or the reader is closed.
+    /// If the broker rejects the request, or the reader is closed.
     pub async fn last_message_ids(&self) -> Result<Vec<(String, MessageId)>> {
         self.consumer.last_message_ids().await
     }
 
-    /// Whether the topic is terminated and everything was read.
+    /// Returns whether the topic is terminated and all its messages were read.
     #[must_use]
     pub fn has_reached_end_of_topic(&self) -> bool {
         self.consumer.has_reached_end_of_topic()
     }
 
-    /// Whether it is connected now.
+    /// Returns whether the reader is currently connected.
     #[must_use]
     pub fn is_connected(&self) -> bool {
         self.consumer.is_connected()
     }
 
-    /// The topics, one but for partitions by their own names.
+    /// Returns the name of the topic being read, as a list with one element.
     #[must_use]
     pub fn topics(&self) -> Vec<String> {
         self.consumer.topics()
@@ -221,7 +226,7 @@ impl<T: 'static> Reader<T> {
     /// Closes the reader.
     ///
     /// # Errors
-    /// If the connection broke meanwhile.
+    /// If the connection is lost while closing.
     pub async fn close(&self) -> Result<()> {
         self.consumer.close().await
     }

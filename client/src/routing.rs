@@ -1,10 +1,11 @@
-//! Which partition a message goes to: by the hash of its key, or where there is none by turns.
+//! Routes messages to partitions: by the hash of the key, or round-robin for messages without a
+//! key.
 
 use crate::message::OutgoingMessage;
 use std::fmt;
 use std::sync::Arc;
 
-/// How a key becomes a number.
+/// The hash function that maps a message key to a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum HashingScheme {
     /// Java's `String.hashCode`, the default of Pulsar's Java client.
@@ -15,7 +16,7 @@ pub enum HashingScheme {
 }
 
 impl HashingScheme {
-    /// The hash of a key, without its sign bit.
+    /// Returns the hash of a key, with the sign bit cleared.
     #[must_use]
     pub fn hash(self, key: &str) -> u32 {
         let hash = match self {
@@ -33,15 +34,16 @@ fn java_string_hash(text: &str) -> u32 {
     })
 }
 
-/// Murmur3, 32 bits, seed 0.
+/// Computes the 32-bit Murmur3 hash with seed 0.
 #[must_use]
 pub fn murmur3_32(data: &[u8]) -> u32 {
     mur3::murmurhash3_x86_32(data, 0)
 }
 
-/// Chooses partitions by a rule of the application.
+/// An application-defined rule for choosing partitions.
 pub trait MessageRouter: Send + Sync {
-    /// The partition of this message, below `partitions`; one that is not fails that send only.
+    /// Returns the message's partition, which must be below `partitions`. An invalid partition
+    /// fails only that send.
     fn route(&self, message: &OutgoingMessage, partitions: u32) -> u32;
 }
 
@@ -51,16 +53,17 @@ impl<F: Fn(&OutgoingMessage, u32) -> u32 + Send + Sync> MessageRouter for F {
     }
 }
 
-/// Which partition messages go to.
+/// How messages are routed to partitions.
 #[derive(Clone, Default)]
 pub enum RoutingMode {
-    /// With a key by its hash; without one each partition in turn. With batching the turn changes after ten times
-    /// `batching_max_publish_delay`, so that batches fill.
+    /// Messages with a key are routed by its hash, and others round-robin. With batching, the
+    /// partition changes only every ten times `batching_max_publish_delay`, so that batches fill.
     #[default]
     RoundRobin,
-    /// With a key by its hash; without one always the same partition, drawn when the producer is made.
+    /// Messages with a key are routed by its hash. All others go to one partition, chosen randomly
+    /// when the producer is created.
     SinglePartition,
-    /// By a rule of the application.
+    /// Messages are routed by an application-defined rule.
     Custom(Arc<dyn MessageRouter>),
 }
 
@@ -74,7 +77,8 @@ impl fmt::Debug for RoutingMode {
     }
 }
 
-/// How often `batching_max_publish_delay` passes before the turn changes.
+/// With batching, round-robin routing switches partition after this many periods of
+/// `batching_max_publish_delay`.
 const DELAYS_PER_TURN: u64 = 10;
 
 /// The state of one producer's routing.
@@ -82,16 +86,16 @@ const DELAYS_PER_TURN: u64 = 10;
 pub struct Router {
     mode: RoutingMode,
     hashing: HashingScheme,
-    /// Nanoseconds between changes of the turn; `None`: it changes with every message.
+    /// Nanoseconds between round-robin partition switches. `None` switches with every message.
     turn: Option<u64>,
-    /// Where the first turn begins, or the single partition.
+    /// Determines the first round-robin partition, or the fixed partition of `SinglePartition`.
     start: u32,
     next: u32,
 }
 
 impl Router {
-    /// `batching_delay` is `batching_max_publish_delay` in nanoseconds if the producer batches. `seed` is any number: it spreads
-    /// producers over partitions.
+    /// Creates a router. `batching_delay` is `batching_max_publish_delay` in nanoseconds if the
+    /// producer batches. `seed` is any number, and spreads producers over the partitions.
     #[must_use]
     pub fn new(
         mode: RoutingMode,
@@ -109,7 +113,8 @@ impl Router {
         }
     }
 
-    /// The partition of a message at this time, in nanoseconds. `None` if a rule of the application chose one that is not there.
+    /// Returns the partition for a message sent at `now` (in nanoseconds), or `None` if a custom
+    /// router chose a partition that does not exist.
     pub fn route(&mut self, message: &OutgoingMessage, partitions: u32, now: u64) -> Option<u32> {
         if partitions == 0 {
             return None;
@@ -124,7 +129,7 @@ impl Router {
             (RoutingMode::SinglePartition, _) => self.start,
             (_, Some(turn)) => {
                 let turns = now / turn % u64::from(partitions);
-                // Below a u32, as partitions are.
+                // `turns` is below `partitions`, so it fits in a u32.
                 (self.start % partitions).wrapping_add(u32::try_from(turns).unwrap_or(0))
             }
             (_, None) => {

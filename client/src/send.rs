@@ -1,4 +1,4 @@
-//! What travels with a send, and the receipt its caller gets.
+//! The ticket that accompanies a send through the state machine, and the future for its receipt.
 
 use std::fmt;
 use std::future::Future;
@@ -19,13 +19,14 @@ use crate::error::Result;
 use crate::id::MessageId;
 use crate::transaction::Step;
 
-/// What admission gave a send.
+/// The resources that admission control reserved for a send: memory, and a `max_pending_messages`
+/// slot.
 pub(crate) struct Admitted {
     pub(crate) reservation: Reservation,
     pub(crate) place: Option<OwnedSemaphorePermit>,
 }
 
-/// Where the result of a send is left, and who waits for it.
+/// The slot in which a send's result is stored for its [`SendFuture`].
 #[derive(Default)]
 pub(crate) struct Promise {
     gone: AtomicBool,
@@ -43,20 +44,20 @@ pub(crate) enum Done {
     Callback(Box<dyn FnOnce(Result<MessageId>) + Send>),
 }
 
-/// What travels with a send: what it is charged, and who wants to know its end.
+/// The state attached to a send: its reserved resources, and how to report its result.
 pub(crate) struct SendTicket {
     reservation: Option<Reservation>,
     place: Option<OwnedSemaphorePermit>,
     done: Done,
-    /// The message's strings, if not all are text.
+    /// The message's raw strings, if any is not valid UTF-8.
     strings: Option<Box<Strings>>,
     pub(crate) encryption: Option<Box<Encryption>>,
-    /// Set if it is sent in a transaction, which waits for it.
+    /// Set for a transactional send, so that the transaction can wait for its result.
     pub(crate) step: Option<Box<Step>>,
 }
 
 impl SendTicket {
-    /// A send that is admitted, and who wants to know its end.
+    /// Creates the ticket of an admitted send, whose result is reported through `done`.
     pub(crate) fn new(admitted: Admitted, done: Done, strings: Option<Box<Strings>>) -> Self {
         Self {
             reservation: Some(admitted.reservation),
@@ -72,7 +73,7 @@ impl SendTicket {
         matches!(self.done, Done::Callback(_))
     }
 
-    /// The end: first what was reserved is given back, then the caller is told.
+    /// Completes the send: first releases its reserved resources, then notifies the caller.
     pub(crate) fn finish(self, result: Result<MessageId>) {
         let Self {
             reservation,
@@ -122,10 +123,11 @@ impl Ticket for SendTicket {
     }
 }
 
-/// The receipt of a message that was admitted and queued.
+/// A future for the receipt of a message that was admitted and queued.
 ///
-/// Dropping it says that nobody waits for the message: it is skipped if it is not on its way to the broker yet, and keeps its share of
-/// the memory until then. To let it go on, [`detach`](Self::detach).
+/// Dropping it abandons the message. If the message has not been written to the connection yet, it
+/// is skipped, and its memory stays reserved until then. To send the message without waiting for
+/// it, call [`detach`](Self::detach).
 #[must_use = "dropping a receipt gives up a message that is not on its way yet: await or detach it"]
 pub struct SendFuture {
     promise: Arc<Promise>,
@@ -143,15 +145,16 @@ impl SendFuture {
         }
     }
 
-    /// Lets the message go on without anybody waiting for it.
+    /// Lets the send proceed without waiting for its result.
     pub fn detach(mut self) {
         self.done = true;
     }
 
-    /// Waits for the receipt on this thread.
+    /// Blocks the calling thread until the receipt arrives.
     ///
     /// # Errors
-    /// As awaiting it; and [`Error::WouldBlock`](crate::Error::WouldBlock) on a thread of a runtime and in the client's own callbacks.
+    /// The send's error. Also [`Error::WouldBlock`](crate::Error::WouldBlock) on a thread of a
+    /// tokio runtime and in the client's callbacks.
     pub fn wait(self) -> Result<MessageId> {
         if let Some(result) = self.take() {
             return result;
@@ -194,7 +197,7 @@ impl Future for SendFuture {
 
 impl Drop for SendFuture {
     fn drop(&mut self) {
-        // The machine has let go of its half when the send has ended.
+        // A strong count of 1 means that the send has completed and its ticket was dropped.
         if !self.done && Arc::strong_count(&self.promise) > 1 {
             self.promise.gone.store(true, Ordering::Release);
             self.client.shared().sweep_soon();

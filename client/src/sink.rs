@@ -16,13 +16,14 @@ use crate::send::SendFuture;
 
 type Admission = Pin<Box<dyn Future<Output = Result<SendFuture>> + Send>>;
 
-/// Sends what is put into it; see [`Producer::sink`]. It takes the next message when the last is admitted and fewer than `room` are without
-/// receipt, and it fails with the first send that does.
+/// A sink that sends each message through a producer; see [`Producer::sink`]. It is ready for the
+/// next message once the previous one is admitted and fewer than `room` sends are pending. It fails
+/// when the first send fails.
 pub struct ProducerSink<T> {
     producer: Producer<T>,
     room: usize,
     admission: Option<Admission>,
-    /// Sent, in order, and not known to be stored.
+    /// The receipts of the pending sends, in send order.
     receipts: VecDeque<SendFuture>,
 }
 
@@ -45,7 +46,7 @@ impl<T: 'static> ProducerSink<T> {
         Poll::Ready(Ok(()))
     }
 
-    /// Takes receipts off the front until at most `left` remain.
+    /// Polls the oldest receipts until at most `left` remain pending.
     fn poll_receipts(&mut self, context: &mut Context<'_>, left: usize) -> Poll<Result<()>> {
         while let Some(receipt) = self.receipts.front_mut() {
             match Pin::new(receipt).poll(context) {

@@ -1,4 +1,4 @@
-//! TLS, for `pulsar+ssl://`: rustls with ring.
+//! TLS for `pulsar+ssl://` URLs, implemented with rustls and ring.
 
 use crate::{Error, Result};
 use std::fmt;
@@ -19,7 +19,7 @@ use tokio_rustls::rustls::{
     SignatureScheme,
 };
 
-/// What the client trusts, and what it shows.
+/// The client's TLS settings: trusted certificates, client certificate and verification options.
 #[derive(Debug, Clone)]
 pub struct TlsOptions {
     roots: Roots,
@@ -36,7 +36,7 @@ enum Roots {
 }
 
 impl Default for TlsOptions {
-    /// Trusts the public authorities (those of Mozilla) and verifies names.
+    /// Trusts Mozilla's public certificate authorities and verifies host names.
     fn default() -> Self {
         Self {
             roots: Roots::Public,
@@ -48,27 +48,28 @@ impl Default for TlsOptions {
 }
 
 impl TlsOptions {
-    /// The defaults.
+    /// Returns the default options.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Trusts the certificates in this file of PEM instead (`tlsTrustCertsFilePath`).
+    /// Trusts the certificates in the given PEM file instead of the public authorities
+    /// (`tlsTrustCertsFilePath`).
     #[must_use]
     pub fn trust_certs_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.roots = Roots::File(path.into());
         self
     }
 
-    /// Trusts the certificates in this PEM instead.
+    /// Trusts the certificates in the given PEM data instead of the public authorities.
     #[must_use]
     pub fn trust_certs_pem(mut self, pem: impl Into<Vec<u8>>) -> Self {
         self.roots = Roots::Pem(pem.into());
         self
     }
 
-    /// Shows this certificate (a file of PEM, its chain behind it) and holds its key.
+    /// Sets the client certificate (a PEM file, followed by its chain) and its private key.
     #[must_use]
     pub fn client_certificate(
         mut self,
@@ -79,25 +80,26 @@ impl TlsOptions {
         self
     }
 
-    /// Whether the broker's certificate must be for the name in its address (`tlsHostnameVerificationEnable`); true unless said
-    /// otherwise.
+    /// Sets whether the broker's certificate must match the host name in its URL
+    /// (`tlsHostnameVerificationEnable`). Default: true.
     #[must_use]
     pub fn verify_hostname(mut self, verify: bool) -> Self {
         self.verify_hostname = verify;
         self
     }
 
-    /// Whether any certificate will do (`tlsAllowInsecureConnection`): encrypted, but with whomever. For tests.
+    /// Sets whether any server certificate is accepted (`tlsAllowInsecureConnection`). The
+    /// connection is then encrypted but not authenticated. For tests only.
     #[must_use]
     pub fn allow_insecure(mut self, allow: bool) -> Self {
         self.allow_insecure = allow;
         self
     }
 
-    /// Reads the files and makes a connector of them.
+    /// Reads the configured files and builds a connector.
     ///
     /// # Errors
-    /// [`Error::Tls`] if a file cannot be read, or what is in it cannot be used.
+    /// [`Error::Tls`] if a file cannot be read, or its content is invalid.
     pub fn connector(&self) -> Result<Connector> {
         let provider = Arc::new(ring::default_provider());
         let roots = Arc::new(self.root_store()?);
@@ -160,7 +162,8 @@ impl TlsOptions {
     }
 }
 
-/// A file of PEM as text; notes between its parts may be in any encoding.
+/// Reads a PEM file, converting it to UTF-8 if possible. Comments between its sections may be in
+/// any encoding.
 fn read_pem(path: &Path) -> std::result::Result<Vec<u8>, pem::Error> {
     let bytes = std::fs::read(path).map_err(pem::Error::Io)?;
     Ok(vela_input::text(bytes.clone()).map_or(bytes, String::into_bytes))
@@ -176,7 +179,7 @@ fn fault(error: impl fmt::Display) -> Error {
     Error::Tls(error.to_string())
 }
 
-/// Makes TLS sessions.
+/// Establishes TLS sessions with brokers.
 #[derive(Clone)]
 pub struct Connector(TlsConnector);
 
@@ -187,10 +190,10 @@ impl Connector {
         Arc::clone(self.0.config())
     }
 
-    /// A session over this stream, with a broker of this name or address.
+    /// Performs the TLS handshake over `stream` with the broker `host`, a host name or IP address.
     ///
     /// # Errors
-    /// [`Error::Tls`] if the name cannot be one, or no session comes about.
+    /// [`Error::Tls`] if `host` is invalid, or the handshake fails.
     pub async fn connect<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
@@ -210,7 +213,8 @@ impl fmt::Debug for Connector {
     }
 }
 
-/// Takes a certificate for another name, and without an inner verifier any certificate. Signatures are always checked.
+/// A certificate verifier that ignores host name mismatches, or accepts any certificate if `inner`
+/// is `None`. Handshake signatures are always checked.
 #[derive(Debug)]
 struct Lenient {
     inner: Option<Arc<WebPkiServerVerifier>>,
@@ -229,7 +233,8 @@ impl ServerCertVerifier for Lenient {
         let Some(inner) = &self.inner else {
             return Ok(ServerCertVerified::assertion());
         };
-        // The chain is verified first, the name last: this fault says that all else is right.
+        // The name is verified after the chain, so a name error implies that everything else is
+        // valid.
         match inner.verify_server_cert(certificate, intermediates, name, ocsp, now) {
             Err(RustlsError::InvalidCertificate(
                 CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
@@ -301,7 +306,7 @@ mod tests {
     }
 
     impl Authority {
-        /// A certificate for this name, and its key, in PEM.
+        /// Issues a certificate for `name`, and returns it and its key in PEM.
         fn issue(&self, name: &str) -> (String, String) {
             let key = KeyPair::generate().unwrap();
             let params = CertificateParams::new(vec![name.to_owned()]).unwrap();
@@ -335,7 +340,7 @@ mod tests {
         TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
     }
 
-    /// Whether four bytes go to a server and back.
+    /// Connects to a TLS server with `options`, and checks that four bytes are echoed.
     fn talks(acceptor: &TlsAcceptor, options: &TlsOptions, host: &str) -> Result<()> {
         let connector = options.connector()?;
         tokio::runtime::Builder::new_current_thread()
@@ -401,7 +406,7 @@ mod tests {
             directory.path().join("client.pem"),
             directory.path().join("client.key"),
         );
-        // As an editor on Windows saves it.
+        // Save the certificate as a Windows editor might: UTF-16 with a byte order mark and CR LF.
         let certificate = format!("\u{feff}{}", certificate.replace('\n', "\r\n"));
         let saved: Vec<u8> = certificate
             .encode_utf16()

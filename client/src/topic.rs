@@ -1,4 +1,4 @@
-//! Names of topics.
+//! Parsing and manipulation of topic names.
 
 use crate::{Error, Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -7,9 +7,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 const PARTITION: &str = "-partition-";
-/// How the names of scalable topics begin.
+/// The prefix of scalable topic names.
 pub(crate) const SCALABLE: &str = "topic://";
-/// How the names of their segments begin.
+/// The prefix of the names of a scalable topic's segments.
 pub(crate) const SEGMENT: &str = "segment://";
 
 /// A topic's name, `persistent://tenant/namespace/local` or `non-persistent://…`. The short forms `local` and
@@ -17,19 +17,20 @@ pub(crate) const SEGMENT: &str = "segment://";
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicName {
     full: Arc<str>,
-    /// Where the tenant begins and where the namespace ends.
+    /// The offset in `full` at which the tenant begins.
     tenant: usize,
     namespace_end: usize,
-    /// The length without `-partition-N`, and N.
+    /// The length of `full` without the `-partition-N` suffix.
     base: usize,
     partition: Option<u32>,
 }
 
 impl TopicName {
-    /// Parses a full or a short name of an ordinary topic.
+    /// Parses the full or short name of an ordinary topic.
     ///
     /// # Errors
-    /// [`Error::Config`] for another number of parts, an unknown domain, or an empty part.
+    /// [`Error::Config`] if the name has the wrong number of parts, an unknown domain, or an empty
+    /// part.
     pub fn parse(text: &str) -> Result<Self> {
         Self::parse_with(text, false)
     }
@@ -39,7 +40,8 @@ impl TopicName {
         Self::parse_with(text, true)
     }
 
-    /// Parses the name that a message came from. A segment stands for its scalable topic.
+    /// Parses the topic name of a received message. A segment's name is mapped to its scalable
+    /// topic.
     pub(crate) fn of_source(text: &str) -> Result<Self> {
         match text
             .strip_prefix(SEGMENT)
@@ -54,7 +56,8 @@ impl TopicName {
         self.full.starts_with(SCALABLE)
     }
 
-    /// The name under which a broker keeps the topic's schema and policies.
+    /// Returns the name under which the broker stores the topic's schema and policies. For a
+    /// scalable topic, this is its `persistent://` form.
     pub(crate) fn ordinary(&self) -> String {
         match self.full.strip_prefix(SCALABLE) {
             Some(path) => format!("persistent://{path}"),
@@ -104,7 +107,7 @@ impl TopicName {
             .rsplit_once(PARTITION)
             .filter(|(base, _)| base.len() > namespace_end + 1);
         let index = split.and_then(|(base, index)| {
-            // Only what `partition` would write: no sign, no leading zeros.
+            // Accept only the canonical form of the index, without a sign or leading zeros.
             let number: u32 = index.parse().ok()?;
             (number.to_string() == index).then_some((base.len(), number))
         });
@@ -121,25 +124,25 @@ impl TopicName {
         })
     }
 
-    /// The full name.
+    /// Returns the full name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.full
     }
 
-    /// The full name, shared.
+    /// Returns the full name as a shared string.
     #[must_use]
     pub fn shared(&self) -> Arc<str> {
         Arc::clone(&self.full)
     }
 
-    /// Whether messages are stored.
+    /// Returns whether the topic is persistent.
     #[must_use]
     pub fn is_persistent(&self) -> bool {
         self.full.starts_with("persistent")
     }
 
-    /// `tenant/namespace`.
+    /// Returns the namespace as `tenant/namespace`.
     #[must_use]
     pub fn namespace(&self) -> &str {
         self.full
@@ -147,19 +150,19 @@ impl TopicName {
             .unwrap_or_default()
     }
 
-    /// The name behind the namespace, with `-partition-N` if there is one.
+    /// Returns the local name after the namespace, including any `-partition-N` suffix.
     #[must_use]
     pub fn local(&self) -> &str {
         self.full.get(self.namespace_end + 1..).unwrap_or_default()
     }
 
-    /// The number of this partition, if the name is one's.
+    /// Returns the partition index, if this is the name of a partition.
     #[must_use]
     pub fn partition_index(&self) -> Option<u32> {
         self.partition
     }
 
-    /// The topic this is a partition of; itself if it is none.
+    /// Returns the name without any partition suffix.
     #[must_use]
     pub fn base(&self) -> Self {
         match self.partition {
@@ -172,7 +175,8 @@ impl TopicName {
         }
     }
 
-    /// A partition of this topic. Of a partition: another one of the same topic.
+    /// Returns the name of partition `index` of this topic. An existing partition suffix is
+    /// replaced.
     #[must_use]
     pub fn partition(&self, index: u32) -> Self {
         let base = self.full.get(..self.base).unwrap_or_default();
@@ -183,7 +187,8 @@ impl TopicName {
         }
     }
 
-    /// The path of the name in HTTP: `persistent/tenant/namespace/local`, the local name percent-encoded.
+    /// Returns the topic's path in REST URLs: `persistent/tenant/namespace/local`, with the local
+    /// name percent-encoded.
     #[must_use]
     pub fn rest_path(&self) -> String {
         let domain = self
@@ -198,7 +203,7 @@ impl TopicName {
     }
 }
 
-/// All but letters, digits, `-`, `.`, `_` and `~` as `%XX`.
+/// Percent-encodes all characters except letters, digits, `-`, `.`, `_` and `~`.
 #[must_use]
 pub fn percent_encode(text: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC

@@ -1,4 +1,4 @@
-//! Transactions: sends and acknowledgements that count together or not at all.
+//! Transactions: groups of sends and acknowledgments that take effect atomically.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -18,14 +18,14 @@ use crate::part::Part;
 use crate::producer::{Producer, Target};
 use crate::send::{Done, Promise, SendFuture, SendTicket};
 
-/// Messages that one ACK names.
+/// Maximum number of messages in one transactional ACK.
 const MAX_IDS: usize = 1000;
 
 impl Client {
-    /// Opens a transaction. The broker aborts it after `timeout`, unless it has ended before.
+    /// Opens a transaction. The broker aborts it if it is still open after `timeout`.
     ///
     /// # Errors
-    /// If the broker has transactions off, refuses the time-out, or does not answer in time.
+    /// If the broker has transactions disabled, rejects the timeout, or does not respond in time.
     pub async fn begin_transaction(&self, timeout: Duration) -> Result<Transaction> {
         let count = self
             .shared()
@@ -46,23 +46,23 @@ impl Client {
         })
     }
 
-    /// Commits a transaction by its id, which another client may have opened. That client must have called
-    /// [`Transaction::flush`] with success.
+    /// Commits a transaction by its id. If another client opened the transaction, that client must
+    /// have successfully called [`Transaction::flush`].
     ///
     /// # Errors
-    /// `TransactionNotFound` if it was aborted, has timed out, or belongs to another role. Pulsar also says so if it
-    /// was committed before; Vela then answers `Ok` again. After [`Error::Timeout`] or [`Error::Connection`] the
-    /// outcome is unknown.
+    /// `TransactionNotFound` if the transaction was aborted, has timed out, or belongs to another
+    /// role. Pulsar also returns that for an already committed transaction, whereas Vela returns
+    /// `Ok` again. After [`Error::Timeout`] or [`Error::Connection`], the outcome is unknown.
     pub async fn commit_transaction(&self, id: TransactionId) -> Result<()> {
         self.ask_coordinator(TransactionRequest::Commit(id))
             .await
             .map(drop)
     }
 
-    /// Aborts a transaction by its id, which another client may have opened.
+    /// Aborts a transaction by its id. Another client may have opened it.
     ///
     /// # Errors
-    /// If it was committed, or is not known.
+    /// If the transaction was committed, or is unknown.
     pub async fn abort_transaction(&self, id: TransactionId) -> Result<()> {
         self.ask_coordinator(TransactionRequest::Abort(id))
             .await
@@ -93,17 +93,18 @@ impl Client {
     }
 }
 
-/// How far the sends and acknowledgements of a transaction are.
+/// The progress of a transaction's sends and acknowledgments.
 #[derive(Default)]
 struct Progress {
     unanswered: usize,
-    /// The first failure of one.
+    /// The first error of any send or acknowledgment in the transaction.
     failure: Option<Error>,
-    /// A commit or an abort has begun.
+    /// Whether a commit or an abort has begun.
     is_ending: bool,
 }
 
-/// A send or an acknowledgement under way. If it is dropped without a result, it has failed.
+/// A guard for a pending send or acknowledgment in a transaction. Dropping it without a result
+/// counts as a failure.
 pub(crate) struct Step {
     pub(crate) transaction: TransactionId,
     progress: watch::Sender<Progress>,
@@ -127,25 +128,28 @@ impl Drop for Step {
     }
 }
 
-/// A topic, with a subscription if that is acknowledged on.
+/// A participant of a transaction: a topic for sends, or a topic and subscription for
+/// acknowledgments.
 type Participant = (Arc<str>, Option<String>);
 
-/// What takes part in a transaction.
+/// The topics, subscriptions, producers and consumers involved in a transaction.
 #[derive(Default)]
 struct Members {
-    /// Each cell is set when the coordinator has confirmed its participant.
+    /// The participants. Each cell is set once the coordinator has confirmed the participant.
     added: HashMap<Participant, Arc<OnceCell<TransactionId>>>,
-    /// Producers that may have an open batch of it.
+    /// The producers that may have an open batch with this transaction's messages.
     producers: HashSet<ProducerKey>,
-    /// Consumers of Exclusive and Failover subscriptions.
+    /// The consumers of Exclusive and Failover subscriptions, which must request redelivery after
+    /// an abort.
     ordered: Vec<Weak<Part>>,
 }
 
-/// Sends and acknowledgements that count together at the commit, or not at all. Clones are the same transaction.
+/// A group of sends and acknowledgments that take effect together on commit, or not at all. Clones
+/// refer to the same transaction.
 ///
-/// If a send or an acknowledgement fails, or its call is cancelled, the transaction can only be aborted. Dropping it
-/// ends nothing: it stays open until its time-out and holds back the consumers of its topics, or until somebody ends
-/// it by its [`id`](Self::id).
+/// If a send or an acknowledgment fails, or its call is cancelled, the transaction can only be
+/// aborted. Dropping a `Transaction` does not end it. It stays open, holding back the consumers of
+/// its topics, until it times out or is ended by its [`id`](Self::id).
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -170,17 +174,19 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Its id, by which any client of the same role can end it.
+    /// Returns the transaction's id, with which any client of the same role can commit or abort it.
     #[must_use]
     pub fn id(&self) -> TransactionId {
         self.id
     }
 
-    /// Sends a message that consumers get after the commit. The commit waits for its receipt, so the caller need not,
-    /// and dropping the receipt does not give the message up. The producer must be of the same client.
+    /// Sends a message that becomes visible to consumers on commit. The commit waits for its
+    /// receipt, so the caller need not, and dropping the receipt does not abandon the message. The
+    /// producer must belong to the same client.
     ///
     /// # Errors
-    /// As [`Producer::send`]; if the transaction has ended, or the topic is non-persistent or scalable.
+    /// As [`Producer::send`]. Also if the transaction has ended, or the topic is non-persistent or
+    /// scalable.
     pub async fn send<T: 'static>(
         &self,
         producer: &Producer<T>,
@@ -213,7 +219,8 @@ impl Transaction {
             Target::Partitioned(partitioned) => {
                 let index = partitioned.route(&letter.message)?;
                 partition = partitioned.producer_of(index)?;
-                // Opening the producer may create the partition, and only what exists can be added.
+                // Opening the producer may create the partition, which must exist before it is
+                // added to the transaction.
                 partition.ready().await?;
                 (core.topic.partition(index).shared(), &*partition)
             }
@@ -231,20 +238,22 @@ impl Transaction {
         Ok(SendFuture::new(promise, self.client.clone()))
     }
 
-    /// Acknowledges a message at the commit. Until then it is delivered to nobody, and after an abort it comes again.
-    /// The call waits for the broker's answer.
+    /// Acknowledges a message in this transaction, and waits for the broker's response. The
+    /// acknowledgment takes effect on commit. Until then the message is not redelivered, and after
+    /// an abort it is.
     ///
     /// # Errors
-    /// As [`Consumer::ack`]; `TransactionConflict` if the message is acknowledged already, in any transaction too.
-    /// After an error the message stays with the consumer, which may [`nack`](Consumer::nack) it.
+    /// As [`Consumer::ack`]. `TransactionConflict` if the message is already acknowledged,
+    /// including in any transaction. After an error the message stays with the consumer, which may
+    /// [`nack`](Consumer::nack) it.
     pub async fn ack<T>(&self, consumer: &Consumer<T>, message: impl AsMessageId) -> Result<()> {
         self.ack_all(consumer, [message]).await
     }
 
-    /// Acknowledges several messages at the commit.
+    /// Acknowledges several messages in this transaction.
     ///
     /// # Errors
-    /// As [`ack`](Self::ack); [`Error::Transaction`] if a message is named twice.
+    /// As [`ack`](Self::ack). [`Error::Transaction`] if a message is listed twice.
     pub async fn ack_all<T, M: AsMessageId>(
         &self,
         consumer: &Consumer<T>,
@@ -258,10 +267,11 @@ impl Transaction {
         result
     }
 
-    /// Acknowledges a message and all before it at the commit. One transaction at a time may do so on a subscription.
+    /// Acknowledges a message and all earlier messages in this transaction. Only one open
+    /// transaction per subscription may do so.
     ///
     /// # Errors
-    /// As [`ack`](Self::ack); on Shared and Key_Shared always.
+    /// As [`ack`](Self::ack). Always fails on Shared and Key_Shared subscriptions.
     pub async fn ack_cumulative<T>(
         &self,
         consumer: &Consumer<T>,
@@ -301,11 +311,11 @@ impl Transaction {
         Ok(())
     }
 
-    /// Waits until the broker has answered all sends and acknowledgements so far. After `Ok`, the transaction may be
-    /// committed by its id.
+    /// Waits until the broker has responded to all sends and acknowledgments so far. After `Ok`,
+    /// the transaction may be committed by its id.
     ///
     /// # Errors
-    /// The first failure of one of them.
+    /// The first error of any send or acknowledgment.
     pub async fn flush(&self) -> Result<()> {
         self.seal_batches();
         let mut progress = self.progress.subscribe();
@@ -317,10 +327,12 @@ impl Transaction {
         failure.map_or(Ok(()), Err)
     }
 
-    /// Waits for all sends and acknowledgements, and commits. If one of them has failed, it aborts instead.
+    /// Waits for all sends and acknowledgments, and commits. If any of them has failed, aborts
+    /// instead.
     ///
     /// # Errors
-    /// That failure, or as [`Client::commit_transaction`]. The call may be repeated.
+    /// The error of the failed operation, or as [`Client::commit_transaction`]. The call may be
+    /// retried.
     pub async fn commit(&self) -> Result<()> {
         if let Err(failure) = self.close().await {
             if let Err(error) = self.abort().await {
@@ -339,13 +351,15 @@ impl Transaction {
         result
     }
 
-    /// Aborts: nobody gets what it has sent, and what it has acknowledged comes again. On Exclusive and Failover,
-    /// everything that is not acknowledged comes again with that, in order.
+    /// Aborts the transaction. Its sent messages are never delivered, and its acknowledged messages
+    /// are redelivered. On Exclusive and Failover subscriptions, all unacknowledged messages are
+    /// redelivered in order.
     ///
     /// # Errors
     /// As [`Client::abort_transaction`].
     pub async fn abort(&self) -> Result<()> {
-        // A SEND that reaches Pulsar after the end blocks its topic, so an abort waits too.
+        // An abort also waits for pending sends, because a SEND that reaches Pulsar after the
+        // transaction's end blocks its topic.
         if let Err(failure) = self.close().await {
             tracing::debug!(transaction = %self.id, %failure, "a failed transaction is aborted");
         }
@@ -354,15 +368,16 @@ impl Transaction {
         result
     }
 
-    /// Takes no more steps, and waits for those that have begun.
+    /// Rejects further sends and acknowledgments, and waits for the pending ones.
     async fn close(&self) -> Result<()> {
         self.progress
             .send_modify(|progress| progress.is_ending = true);
         self.flush().await
     }
 
-    /// After an abort the broker sends an Exclusive or Failover consumer everything again, or nothing if the
-    /// acknowledgement was cumulative. Asking for it covers both, and keeps copies out of the receiver queue.
+    /// Requests redelivery for Exclusive and Failover consumers after an abort. The broker then
+    /// redelivers either everything or, after a cumulative acknowledgment, nothing. The explicit
+    /// request covers both cases and keeps duplicates out of the receiver queue.
     fn rewind(&self) {
         let ordered = std::mem::take(&mut self.members().ordered);
         for part in ordered.iter().filter_map(Weak::upgrade) {
@@ -374,15 +389,17 @@ impl Transaction {
         let producers = std::mem::take(&mut self.members().producers);
         self.client.shared().with(|inner, _| {
             for producer in producers {
-                // A producer that is closed has ended its sends, and their steps have the error.
+                // Ignore the error of a closed producer. Its sends have already failed the
+                // transaction.
                 drop(inner.machine.flush(producer));
             }
         });
     }
 
-    /// Begins a send or an acknowledgement, if the transaction is open.
+    /// Registers a new send or acknowledgment, if the transaction is still open.
     fn step(&self) -> Result<Step> {
-        // Counted first, so that a commit that has not refused it waits for it.
+        // Count the operation before checking the state, so that a concurrent commit either rejects
+        // it or waits for it.
         let step = self.count_step();
         if self.progress.borrow().is_ending {
             step.finish(&Ok(()));
@@ -411,7 +428,8 @@ impl Transaction {
         }
     }
 
-    /// Tells the coordinator of a participant, once.
+    /// Adds a topic or subscription to the transaction at the coordinator, unless it was already
+    /// added.
     async fn add(&self, participant: Participant) -> Result<()> {
         let (topic, subscription) = participant.clone();
         if topic.starts_with("non-persistent://") {

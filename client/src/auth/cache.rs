@@ -1,11 +1,12 @@
-//! When a credential that an issuer hands out is fetched anew.
+//! Decides when a cached OAuth 2.0 token must be fetched again.
 
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 
-/// The issuer is not asked again so soon: all connections of a client are challenged or refused at about the same time.
+/// Minimum age of a token before a challenge or rejection replaces it. All connections of a client
+/// are challenged or rejected at about the same time, and should cause only one fetch.
 const FRESH: Duration = Duration::from_secs(1);
-/// The same after a failed renewal.
+/// Time to wait after a failed renewal before contacting the issuer again.
 const RETRY: Duration = Duration::from_secs(5);
 
 pub(super) struct Cached {
@@ -35,7 +36,7 @@ impl Cached {
         !self.is_refused && now - self.asked_at < self.lifetime
     }
 
-    /// Whether it is used without asking the issuer.
+    /// Returns whether the cached token can be used without contacting the issuer.
     pub(super) fn serves(&self, now: Instant, is_challenged: bool) -> bool {
         let age = now - self.asked_at;
         let is_current =
@@ -43,7 +44,7 @@ impl Cached {
         is_current || (self.is_valid(now) && self.failed_at.is_some_and(|it| now - it < RETRY))
     }
 
-    /// The issuer has given no new one. Returns this one if it stays in use.
+    /// Records a failed renewal. Returns the cached token if it is still valid.
     pub(super) fn outlast_failure(&mut self, now: Instant) -> Option<Bytes> {
         self.failed_at = Some(now);
         self.is_valid(now).then(|| self.token.clone())
@@ -56,7 +57,8 @@ mod tests {
 
     #[test]
     fn a_refused_token_is_replaced_and_a_valid_one_outlasts_its_issuer() {
-        // The second of 100, challenged, refused; whether it serves, and whether it does after a failed renewal.
+        // Each case: the age of a token that lives 100 s, whether challenged, whether rejected, and
+        // whether the token is usable before and after a failed renewal.
         for (second, is_challenged, is_refused, expected) in [
             (49, false, false, (true, true)),
             (51, false, false, (false, true)),

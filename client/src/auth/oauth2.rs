@@ -17,18 +17,20 @@ use ureq::http::Response;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
 use ureq::{Agent, Body};
 
-/// How long one request to the issuer may take.
+/// Timeout for one request to the issuer.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of an issuer's answer; a longer one is an error.
+/// Maximum size of an issuer's response in bytes. A longer response is an error.
 const MAX_ANSWER: u64 = 1 << 20;
 
-/// `token`, with tokens that an OAuth 2.0 server issues for a client id and a secret.
+/// The `token` authentication method, with tokens that an OAuth 2.0 server issues for a client id
+/// and secret.
 ///
-/// New connections share a token for half of its lifetime; a challenge or a refusal fetches a new one. While the
-/// issuer fails, the last token is used until it expires.
+/// New connections share a token for half of its lifetime. A challenge or rejection by the broker
+/// fetches a new token. While the issuer is unavailable, the last token is used until it expires.
 pub struct OAuth2 {
     grant: Grant,
-    /// Locked during a fetch, so that connections opened together cause one request.
+    /// The cached token. The lock is held during a fetch, so that connections opened together cause
+    /// only one request.
     cached: Mutex<Option<Cached>>,
 }
 
@@ -43,7 +45,7 @@ struct Grant {
 }
 
 impl OAuth2 {
-    /// For the issuer at this URL.
+    /// Creates a provider that fetches tokens from the issuer at `issuer_url`.
     #[must_use]
     pub fn new(issuer_url: &str, client_id: &str, client_secret: &str) -> Self {
         let grant = Grant {
@@ -60,11 +62,11 @@ impl OAuth2 {
         }
     }
 
-    /// From a key file as Pulsar's clients take it: JSON with `client_id`, `client_secret` and, unless it is given
-    /// here, `issuer_url`.
+    /// Creates a provider from a key file in the format of Pulsar's clients: JSON with `client_id`,
+    /// `client_secret` and, unless it is passed as an argument, `issuer_url`.
     ///
     /// # Errors
-    /// [`Error::Authentication`] if the file cannot be read or lacks one of these.
+    /// [`Error::Authentication`] if the file cannot be read or lacks one of these fields.
     pub fn from_key_file(path: &Path, issuer_url: Option<&str>) -> Result<Self> {
         let place = format!("the key file {}", path.display());
         let text = vela_input::read_text(path).map_err(|error| fault(&place, error))?;
@@ -78,14 +80,14 @@ impl OAuth2 {
         ))
     }
 
-    /// Asks for tokens for this audience.
+    /// Sets the audience for which tokens are requested.
     #[must_use]
     pub fn audience(mut self, audience: impl Into<String>) -> Self {
         self.grant.audience = Some(audience.into());
         self
     }
 
-    /// Asks for these scopes, separated by spaces.
+    /// Sets the scopes to request, separated by spaces.
     #[must_use]
     pub fn scope(mut self, scope: impl Into<String>) -> Self {
         self.grant.scope = Some(scope.into());
@@ -138,7 +140,8 @@ impl Grant {
             .filter_map(|(name, value)| Some((name, value?)));
         let asked_at = Instant::now();
         let mut answer = agent.post(url).send_form(form.clone());
-        // Pulsar's clients send the secret in the body, but an issuer need only take HTTP Basic (RFC 6749, 2.3.1).
+        // Pulsar's clients send the secret in the body, but an issuer is only required to support
+        // HTTP Basic (RFC 6749, 2.3.1).
         if answer
             .as_ref()
             .is_ok_and(|it| matches!(it.status().as_u16(), 400 | 401))
@@ -185,7 +188,8 @@ impl Grant {
             .root_certs(roots);
         let config = Agent::config_builder()
             .tls_config(tls.build())
-            // The secret for an issuer with HTTPS never travels in plain text, whatever its metadata says.
+            // If the issuer uses HTTPS, never send the secret in plain text, even if its metadata
+            // names an HTTP endpoint.
             .https_only(!self.issuer_url.starts_with("http://"))
             .http_status_as_error(false)
             .timeout_global(Some(TIMEOUT))
@@ -194,7 +198,7 @@ impl Grant {
     }
 }
 
-/// The JSON of a successful answer.
+/// Parses the JSON body of a successful response, or converts a failed response into an error.
 fn document(url: &str, answer: std::result::Result<Response<Body>, ureq::Error>) -> Result<Value> {
     let (head, body) = answer.map_err(|error| fault(url, error))?.into_parts();
     let body = body.into_with_config().limit(MAX_ANSWER).read_to_vec();
@@ -235,7 +239,7 @@ impl AuthProvider for OAuth2 {
     }
 
     fn refused(&self) {
-        // While it is locked, a new token is on its way.
+        // If the cache is locked, a new token is already being fetched.
         if let Ok(mut cached) = self.cached.try_lock() {
             cached.iter_mut().for_each(Cached::refuse);
         }
@@ -243,7 +247,7 @@ impl AuthProvider for OAuth2 {
 }
 
 impl fmt::Debug for OAuth2 {
-    /// Neither the secret nor a token.
+    /// Formats the provider without revealing the secret or a token.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

@@ -1,4 +1,4 @@
-//! What `vela-client` can be told, named as Pulsar's own `pulsar-client` names it.
+//! The command-line arguments of `vela-client`, named like those of Pulsar's `pulsar-client`.
 
 use super::{Credentials, Security};
 use crate::InitialPosition;
@@ -8,22 +8,24 @@ use vela_input::{bytes, duration};
 
 /// Produces to and consumes from a broker that speaks the Apache Pulsar protocol.
 ///
-/// Times have a unit (500ms, 30s, 5min); sizes are bytes or have one (64K, 512M, 1GiB; K, M and G are powers of 1024).
+/// Times need a unit (500ms, 30s, 5min). Sizes are in bytes or have a unit (64K, 512M, 1GiB; K, M
+/// and G are powers of 1024).
 #[derive(Debug, Parser)]
 #[command(name = "vela-client", version, about, max_term_width = 120)]
 pub struct Arguments {
-    /// How to reach the broker.
+    /// Options for connecting to the broker.
     #[command(flatten)]
     pub connection: Connection,
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// How to reach the broker.
+/// Options for connecting to the broker.
 #[derive(Debug, Args)]
 pub struct Connection {
-    /// The broker: pulsar://HOST:PORT, or pulsar+ssl://HOST:PORT for TLS; several hosts by commas
+    /// The broker's URL: pulsar://HOST:PORT, or pulsar+ssl://HOST:PORT for TLS; separate several
+    /// hosts with commas
     #[arg(
         long,
         global = true,
@@ -31,7 +33,7 @@ pub struct Connection {
         default_value = "pulsar://127.0.0.1:6650"
     )]
     pub url: String,
-    /// A token: the text, or token:TEXT, file:///PATH, env:NAME
+    /// Authentication token: the token itself, token:TEXT, file:///PATH or env:NAME
     #[arg(long, global = true, env = "PULSAR_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// Trust the certificates in this file instead of the public authorities
@@ -42,10 +44,10 @@ pub struct Connection {
         env = "PULSAR_TLS_TRUST_CERT_PATH"
     )]
     pub tls_trust_cert_path: Option<PathBuf>,
-    /// The client's own certificate
+    /// The client's TLS certificate
     #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]
     pub tls_certificate_file: Option<PathBuf>,
-    /// The key of the client's certificate
+    /// The private key of the client's certificate
     #[arg(
         long,
         global = true,
@@ -53,33 +55,33 @@ pub struct Connection {
         requires = "tls_certificate_file"
     )]
     pub tls_key_file: Option<PathBuf>,
-    /// Take any certificate (tests only)
+    /// Accept any server certificate (for tests only)
     #[arg(long, global = true)]
     pub tls_allow_insecure: bool,
-    /// Take a certificate for another host's name
+    /// Accept a server certificate that does not match the host name
     #[arg(long, global = true)]
     pub tls_no_hostname_verification: bool,
-    /// Other credentials.
+    /// Credentials other than a token.
     #[command(flatten)]
     pub credentials: Credentials,
-    /// Which of the broker's addresses to use
+    /// The broker's advertised listener to use in lookups
     #[arg(long, global = true)]
     pub listener_name: Option<String>,
-    /// Give up a request after this long
+    /// Timeout for each request to the broker
     #[arg(long, global = true, default_value = "30s", value_parser = duration)]
     pub operation_timeout: std::time::Duration,
-    /// Memory for messages that wait for their receipts; 0: no limit
+    /// Memory limit for messages that are waiting for their receipts; 0 means no limit
     #[arg(long, global = true, value_name = "SIZE", default_value = "64M", value_parser = bytes::<u64>)]
     pub memory_limit: u64,
     /// Write messages and the summary as JSON, one object per line, to standard output
     #[arg(long, global = true)]
     pub json: bool,
-    /// Say nothing on standard error but errors
+    /// Print only errors to standard error
     #[arg(long, global = true)]
     pub quiet: bool,
 }
 
-/// What to do.
+/// The subcommands of `vela-client`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Send messages to a topic
@@ -95,7 +97,8 @@ pub enum Command {
 }
 
 impl Connection {
-    /// The flags for TLS and credentials. Programs name them as fields of the connection, so they are not flattened.
+    /// Collects the TLS and authentication flags. They are public fields of `Connection`, so they
+    /// cannot be replaced by a flattened `Security`.
     pub(super) fn security(&self) -> Security {
         Security {
             token: self.token.clone(),
@@ -109,10 +112,10 @@ impl Connection {
     }
 }
 
-/// `produce`.
+/// The arguments of the `produce` command.
 #[derive(Debug, Args)]
 pub struct Produce {
-    /// The topic
+    /// The topic to send to
     pub topic: String,
     /// A message to send; may be repeated
     #[arg(long, short, value_name = "TEXT")]
@@ -122,57 +125,59 @@ pub struct Produce {
     pub files: Vec<PathBuf>,
     /// Send each line of the files, or of standard input, as a message
     ///
-    /// A line ends with LF or CR LF, or with CR where the whole input has no LF. The end is not sent, nor is a byte order mark at the
-    /// start; UTF-16 that begins with one becomes UTF-8; an empty line is an empty message. All other bytes are sent as they are. For
-    /// binary data, whose messages may hold line ends, give each message a file, without --lines.
+    /// A line ends with LF or CR LF, or with CR if the whole input has no LF. Line endings and a
+    /// leading byte order mark are not sent. UTF-16 input with a byte order mark is converted to
+    /// UTF-8. An empty line is an empty message. All other bytes are sent unchanged. For binary
+    /// data, which may contain line endings, use one file per message without --lines.
     #[arg(long)]
     pub lines: bool,
     /// With --lines: send nothing for an empty line
     #[arg(long, requires = "lines")]
     pub skip_empty_lines: bool,
-    /// Send messages of this size
+    /// Send generated messages of this size
     #[arg(long, value_name = "SIZE", value_parser = bytes::<usize>, conflicts_with_all = ["messages", "files", "lines"])]
     pub size: Option<usize>,
-    /// How often to send all messages given; with --size how many messages. 0: until interrupted
+    /// How many times to send the given messages; with --size, the number of messages. 0 repeats
+    /// until interrupted
     #[arg(long, short, visible_alias = "count", default_value_t = 1)]
     pub num_produce: u64,
-    /// Messages per second; 0: as fast as it goes
+    /// Messages per second; 0 means no limit
     #[arg(long, short, default_value_t = 0.0)]
     pub rate: f64,
-    /// The key of all messages; an n in braces stands for a running number
+    /// The key of all messages; an n in braces is replaced by a running number
     #[arg(long, short)]
     pub key: Option<String>,
     /// A property NAME=VALUE of all messages; may be repeated
     #[arg(long, short, value_name = "NAME=VALUE", value_parser = pair)]
     pub properties: Vec<(String, String)>,
-    /// Deliver messages no sooner than this after they are sent
+    /// Delay the delivery of each message by this time
     #[arg(long, value_parser = duration)]
     pub deliver_after: Option<std::time::Duration>,
     /// The producer's name
     #[arg(long)]
     pub producer_name: Option<String>,
-    /// Send each message on its own
+    /// Send each message individually instead of in batches
     #[arg(long, visible_alias = "db")]
     pub disable_batching: bool,
-    /// Most messages of a batch
+    /// Maximum number of messages in a batch
     #[arg(long, default_value_t = 1000)]
     pub batching_max_messages: u32,
-    /// Largest batch
+    /// Maximum size of a batch
     #[arg(long, value_name = "SIZE", default_value = "128K", value_parser = bytes::<usize>)]
     pub batching_max_bytes: usize,
-    /// How long a batch waits for more
+    /// Maximum time that a batch waits for more messages
     #[arg(long, default_value = "1ms", value_parser = duration)]
     pub batching_max_publish_delay: std::time::Duration,
-    /// Send messages in chunks that are larger than the broker takes
+    /// Split messages that exceed the broker's maximum message size into chunks
     #[arg(long, requires = "disable_batching")]
     pub chunking: bool,
     /// How to compress payloads
     #[arg(long, value_enum, default_value_t = Compression::None)]
     pub compression: Compression,
-    /// Give a send up after this long; 0s: never
+    /// Fail a send that has no receipt after this time; 0s disables the timeout
     #[arg(long, default_value = "30s", value_parser = duration)]
     pub send_timeout: std::time::Duration,
-    /// End with an error when --memory-limit is reached, instead of waiting for receipts
+    /// Exit with an error when --memory-limit is reached, instead of waiting for receipts
     #[arg(long)]
     pub fail_fast: bool,
     /// The schema of the messages
@@ -183,28 +188,29 @@ pub struct Produce {
 /// The schema of the messages.
 #[derive(Debug, Args)]
 pub struct SchemaArguments {
-    /// The kind of schema the topic has. Values are checked where text can be (string, json, avro: values in JSON)
+    /// The topic's schema type. Values are validated for string, json and avro (avro values are
+    /// written as JSON)
     #[arg(long, value_enum, default_value_t = SchemaKind::Bytes)]
     pub schema_type: SchemaKind,
-    /// The definition of a schema of kind json or avro: a file
+    /// File with the schema definition, for the types json and avro
     #[arg(long, value_name = "FILE")]
     pub schema_definition: Option<PathBuf>,
 }
 
-/// Kinds of schema.
+/// The schema types that the command line supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum SchemaKind {
-    /// None.
+    /// Raw bytes, without a schema.
     Bytes,
-    /// Text.
+    /// UTF-8 text.
     String,
-    /// JSON with a definition.
+    /// JSON with a schema definition.
     Json,
     /// Avro; values are written and shown as JSON.
     Avro,
 }
 
-/// How to compress.
+/// The compression algorithms for payloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Compression {
@@ -215,76 +221,77 @@ pub enum Compression {
     Snappy,
 }
 
-/// `consume`.
+/// The arguments of the `consume` command.
 #[derive(Debug, Args)]
 pub struct Consume {
-    /// The topic; several by commas; with --regex a pattern
+    /// The topic, several topics separated by commas, or a pattern with --regex
     pub topic: String,
-    /// The subscription
+    /// The name of the subscription
     #[arg(long, short)]
     pub subscription_name: String,
-    /// Its type; if not given exclusive, or shared for a scalable topic
+    /// The subscription type; by default exclusive, or shared for a scalable topic
     #[arg(long, short = 't', value_enum)]
     pub subscription_type: Option<Kind>,
-    /// Where a new subscription begins
+    /// The position at which a new subscription starts
     #[arg(long, short = 'p', value_enum, default_value_t = Position::Latest)]
     pub subscription_position: Position,
-    /// The topic is a pattern
+    /// Treat the topic argument as a regular expression
     #[arg(long, short = 'e')]
     pub regex: bool,
-    /// Do not acknowledge: the messages stay with the subscription
+    /// Do not acknowledge, so that the messages stay in the subscription's backlog
     #[arg(long)]
     pub no_ack: bool,
     /// The consumer's name
     #[arg(long)]
     pub consumer_name: Option<String>,
-    /// What consume and read share
+    /// Options shared by consume and read
     #[command(flatten)]
     pub receive: Receive,
 }
 
-/// `read`.
+/// The arguments of the `read` command.
 #[derive(Debug, Args)]
 #[command(mut_arg("num", |num| num.default_value_if("until_end", "true", "0")))]
 pub struct Read {
-    /// The topic
+    /// The topic to read
     pub topic: String,
-    /// Where to begin: earliest, latest, or LEDGER:ENTRY[:PARTITION[:INDEX]]
+    /// The position to start at: earliest, latest, or LEDGER:ENTRY[:PARTITION[:INDEX]]
     #[arg(long, short = 'm', default_value = "latest")]
     pub start_message_id: String,
-    /// Begin at that message, not after it; with latest, at the last message of each partition
+    /// Start at the start message instead of after it; with latest, at the last message of each
+    /// partition
     #[arg(long, short = 'i')]
     pub start_message_id_inclusive: bool,
     /// Begin at the first message published at this time or later, in milliseconds since 1970
     #[arg(long, conflicts_with_all = ["start_message_id", "start_message_id_inclusive"])]
     pub start_publish_time: Option<u64>,
-    /// End when the last message there is has been read
+    /// Exit after reading the last available message
     #[arg(long)]
     pub until_end: bool,
-    /// What consume and read share
+    /// Options shared by consume and read
     #[command(flatten)]
     pub receive: Receive,
 }
 
-/// What consume and read share.
+/// Options shared by the `consume` and `read` commands.
 #[derive(Debug, Args)]
 pub struct Receive {
-    /// How many messages; 0: until interrupted
+    /// Number of messages to receive; 0 continues until interrupted
     #[arg(long, short, visible_alias = "num-messages", default_value_t = 1)]
     pub num: u64,
-    /// Messages per second; 0: as fast as they come
+    /// Messages per second; 0 means no limit
     #[arg(long, short, default_value_t = 0.0)]
     pub rate: f64,
-    /// Messages the broker may send ahead
+    /// Number of messages to prefetch from the broker
     #[arg(long, short = 'q', default_value_t = 1000)]
     pub receiver_queue_size: u32,
-    /// End with an error if no message comes for this long
+    /// Exit with an error if no message arrives for this long
     #[arg(long, value_parser = duration)]
     pub timeout: Option<std::time::Duration>,
-    /// How to show messages
+    /// The output format of payloads
     #[arg(long, value_enum, default_value_t = Output::Text)]
     pub output: Output,
-    /// Count messages only
+    /// Only count messages, without printing them
     #[arg(long)]
     pub hide_content: bool,
     /// The schema of the messages
@@ -292,7 +299,7 @@ pub struct Receive {
     pub schema: SchemaArguments,
 }
 
-/// Types of subscription.
+/// The subscription types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Kind {
@@ -306,7 +313,7 @@ pub enum Kind {
     KeyShared,
 }
 
-/// Where a subscription begins.
+/// The position at which a new subscription starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[allow(missing_docs, reason = "the names say it")]
 pub enum Position {
@@ -325,14 +332,14 @@ impl From<Position> for InitialPosition {
     }
 }
 
-/// How to show payloads.
+/// The output formats for payloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// As text; what is no text is replaced.
+    /// As text; invalid UTF-8 is replaced.
     Text,
     /// As hexadecimal digits.
     Hex,
-    /// The bytes alone, nothing between them.
+    /// Only the payload bytes, without separators.
     Raw,
 }
 

@@ -1,4 +1,5 @@
-//! A cluster that a command works on: its addresses, its credentials and its admin API.
+//! Access to a cluster from the `copy` and `replay` commands: its service URLs, its credentials and
+//! its admin API.
 
 use super::fault::{Fault, Result};
 use crate::Client;
@@ -14,19 +15,20 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::time::Duration;
 
-/// Bytes of an answer of the admin API. A larger one fails the topic.
+/// Maximum size of an admin API response in bytes. A larger response fails the topic being
+/// processed.
 const ANSWER_MAX: usize = 256 << 20;
-/// Redirects that a lookup or an HTTP request follows.
+/// Maximum number of redirects that a lookup or an HTTP request follows.
 pub(super) const REDIRECTS_MAX: usize = 20;
 
 pub(super) struct Cluster {
-    /// What errors call it, such as "source".
+    /// The cluster's name in error messages, such as "source".
     pub(super) role: &'static str,
     pub(super) client: Client,
     pub(super) urls: Vec<String>,
     pub(super) listener: Option<String>,
     pub(super) timeout: Duration,
-    /// Calls of the admin API that would change something succeed without being sent.
+    /// Whether modifying admin API calls are skipped and reported as successful.
     pub(super) is_dry_run: bool,
     admin: String,
 }
@@ -55,18 +57,20 @@ impl Cluster {
         })
     }
 
-    /// The document at a path below `/admin/v2`; `None` if there is none.
+    /// Fetches the JSON document at a path below `/admin/v2`. Returns `None` for status 404.
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         self.read(path, &[StatusCode::NOT_FOUND]).await
     }
 
-    /// As [`Self::get`], for a route that older releases do not serve.
+    /// Like [`Self::get`], but also returns `None` for status 501, for routes that older releases
+    /// do not implement.
     pub(super) async fn get_if_served<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         self.read(path, &[StatusCode::NOT_FOUND, StatusCode::NOT_IMPLEMENTED])
             .await
     }
 
-    /// As [`Self::get`], with `null` for none. Pulsar answers 405 where the policies of topics are off.
+    /// Fetches a policy, or JSON `null` if it is not set. Status 405, which Pulsar returns if
+    /// topic-level policies are disabled, also gives `null`.
     pub(super) async fn policy(&self, path: &str) -> Result<Value> {
         Ok(self
             .read(
@@ -90,7 +94,7 @@ impl Cluster {
             .map_err(|error| Fault::permanent(error).at(path).at(self.role))
     }
 
-    /// Creates something unless it exists.
+    /// Creates a resource with PUT, and succeeds if it already exists.
     pub(super) async fn create(&self, path: &str, body: &Value) -> Result<()> {
         self.call(Method::PUT, path, body, &[StatusCode::CONFLICT])
             .await
@@ -105,7 +109,8 @@ impl Cluster {
         self.call(Method::POST, path, body, &[]).await.map(drop)
     }
 
-    /// The body of a successful answer; empty for a status that is `tolerated`.
+    /// Calls the admin API and returns the body of a successful response, or an empty body if the
+    /// status is in `tolerated`.
     async fn call(
         &self,
         method: Method,
@@ -132,7 +137,8 @@ impl Cluster {
             match location {
                 _ if status.is_success() => return Ok(answer.into_body()),
                 _ if tolerated.contains(&status) => return Ok(Bytes::new()),
-                // Pulsar redirects to the broker that owns the topic. Credentials never follow from HTTPS to HTTP.
+                // Pulsar redirects to the broker that owns the topic. A redirect from HTTPS to HTTP
+                // is not followed, to protect the credentials.
                 Some(to)
                     if status.is_redirection()
                         && (to.starts_with("https:") || url.starts_with("http:")) =>
@@ -186,7 +192,8 @@ impl Cluster {
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream)
             .await
             .map_err(Fault::transient)?;
-        // It ends when the sender is dropped; its errors are also those of the request.
+        // The connection task ends when `sender` is dropped. Its errors also surface through the
+        // request.
         tokio::spawn(connection);
         let (head, body) = sender
             .send_request(request)

@@ -1,4 +1,4 @@
-//! `vela-client consume` and `vela-client read`.
+//! The `consume` and `read` commands of `vela-client`.
 
 use super::args::{Connection, Consume, Kind, Read, Receive};
 use super::output::show;
@@ -13,11 +13,12 @@ use std::future::Future;
 use std::io::{BufWriter, Stdout, Write as _};
 use std::time::Duration;
 
-/// What has been shown is written at once when nothing more comes for this long.
+/// Buffered output is flushed when no further message arrives for this long.
 const IDLE: Duration = Duration::from_millis(5);
-/// Messages that wait for the output to be flushed. At this number it is flushed, and they are acknowledged.
+/// Number of buffered messages at which the output is flushed and the messages are acknowledged.
 const UNFLUSHED_MESSAGES: usize = 256;
-/// The same for the bytes of their payloads.
+/// Number of buffered payload bytes at which the output is flushed and the messages are
+/// acknowledged.
 const UNFLUSHED_BYTES: usize = 64 << 10;
 
 pub(super) async fn consume(
@@ -67,7 +68,7 @@ pub(super) async fn consume(
         "consumed",
     )
     .await;
-    // Closing sends what was acknowledged and not yet told.
+    // Closing the consumer sends its pending grouped acknowledgments.
     let closed = consumer.close().await;
     ended?;
     Ok(closed?)
@@ -133,9 +134,9 @@ pub(super) async fn read(
     Ok(closed?)
 }
 
-/// Where messages come from.
+/// A source of messages: a consumer or a reader.
 trait Source {
-    /// The next message; none if there are no more.
+    /// Returns the next message, or `None` if there are no more.
     fn next(&mut self) -> impl Future<Output = crate::Result<Option<Message<Bytes>>>>;
 }
 
@@ -187,7 +188,7 @@ async fn receive(
     flushed
 }
 
-/// Standard output. A message is acknowledged only after its text has left the buffer.
+/// Prints messages to standard output, and acknowledges each only after its text has been flushed.
 struct Printer<'a> {
     writer: BufWriter<Stdout>,
     acknowledger: Option<&'a Consumer<Bytes>>,
@@ -196,7 +197,7 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    /// Takes a message whose text is in the buffer.
+    /// Keeps a message whose text is buffered, so that it can be acknowledged after the next flush.
     async fn hold(&mut self, message: Message<Bytes>) -> Result<(), Failure> {
         self.unflushed_bytes += message.payload().len();
         self.unflushed.push(message);
@@ -255,7 +256,8 @@ impl Receiving<'_> {
         Ok(())
     }
 
-    /// The next message, unless there are no more or an interrupt comes. Meanwhile what was shown is written and progress told.
+    /// Waits for the next message, flushing the output and printing progress in the meantime.
+    /// Returns `None` at the end of the source or on an interrupt.
     async fn next(&mut self, source: &mut impl Source) -> Result<Option<Message<Bytes>>, Failure> {
         let Self {
             interrupt,

@@ -1,4 +1,4 @@
-//! Why work on a cluster failed, and whether to try again.
+//! The error type for operations on a cluster, which records whether a retry may succeed.
 
 use crate::Error;
 use crate::cli::Failure;
@@ -10,7 +10,7 @@ pub(super) type Result<T> = std::result::Result<T, Fault>;
 #[derive(Debug)]
 pub(super) struct Fault {
     pub(super) text: String,
-    /// Another attempt may succeed.
+    /// Whether a retry may succeed.
     pub(super) transient: bool,
 }
 
@@ -29,7 +29,7 @@ impl Fault {
         }
     }
 
-    /// Says in front of the text where it happened.
+    /// Prefixes the error message with the place where the error occurred.
     pub(super) fn at(mut self, place: impl Display) -> Self {
         self.text = format!("{place}: {}", self.text);
         self

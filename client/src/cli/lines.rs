@@ -1,24 +1,26 @@
-//! The messages in a file or stream of lines, however it was saved.
+//! Splits a file or stream into one message per line, for any line ending and for UTF-8 or UTF-16.
 //!
-//! A line ends with LF or CR LF, or with CR in an input without any LF (old Macs). Its bytes stay as they are, but for a byte order mark
-//! at the start of the input and UTF-16, which says so by one: that becomes UTF-8.
+//! A line ends with LF or CR LF, or with CR in an input without any LF (classic Mac OS). Bytes are
+//! not changed, except that a leading byte order mark is removed, and input that it marks as UTF-16
+//! is converted to UTF-8.
 
 use std::io::{self, ErrorKind};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use vela_input::Encoding;
 
-/// A line of input, in bytes: longer ones are refused.
+/// Maximum length of an input line in bytes. Longer lines are rejected.
 const LONGEST: usize = 64 << 20;
 
-/// Reads one line after the other.
+/// An asynchronous line reader.
 pub(super) struct Lines<R> {
     input: R,
     encoding: Encoding,
-    /// Lines that were read, and how many of them were empty.
+    /// Number of lines read so far. `empty` counts those that were empty.
     pub(super) number: u64,
     pub(super) empty: u64,
     longest: usize,
-    /// What is left of an input that was read as one line and is many; the next line is the last one.
+    /// The remaining lines of an input with CR line endings, which is read at once. They are stored
+    /// in reverse order.
     rest: Vec<Vec<u8>>,
 }
 
@@ -34,10 +36,10 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         }
     }
 
-    /// The next line without its end; `None` behind the last one.
+    /// Returns the next line without its line ending, or `None` at the end of the input.
     ///
     /// # Errors
-    /// If the input cannot be read, or is nothing that lines can be told in: the text names the line and the cause.
+    /// If the input cannot be read or split into lines. The error names the line and the cause.
     pub(super) async fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let line = match self.rest.pop() {
             Some(line) => Some(line),
@@ -60,7 +62,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
             if let Some((encoding, mark)) = Encoding::marked(&line) {
                 self.encoding = encoding;
                 line.drain(..mark);
-                // It says where a line ends, too.
+                // The encoding also determines the bytes of a line ending, so continue reading.
                 ended = self.read_until_end(&mut line).await?;
                 if line.is_empty() {
                     return Ok(None);
@@ -81,7 +83,7 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
                 line.pop();
             }
         } else if self.number == 0 && line.contains(&b'\r') {
-            // An input without LF.
+            // The input has no LF, so CR ends its lines.
             if line.last() == Some(&b'\r') {
                 line.pop();
             }
@@ -95,10 +97,11 @@ impl<R: AsyncBufRead + Unpin> Lines<R> {
         Ok(Some(line))
     }
 
-    /// Adds what comes up to the next LF and that, and says whether there was one.
+    /// Appends input to `line` up to and including the next LF. Returns whether an LF was found.
     async fn read_until_end(&mut self, line: &mut Vec<u8>) -> io::Result<bool> {
         loop {
-            // Units of two bytes are read whole: the first of an LF may be the last byte that was found.
+            // Complete the current UTF-16 code unit, because the byte just found may be the first
+            // half of an LF.
             if self.encoding == Encoding::Utf16Le && !line.len().is_multiple_of(2) {
                 (&mut self.input).take(1).read_to_end(line).await?;
             }
@@ -141,7 +144,8 @@ mod tests {
     use proptest::prelude::*;
     use tokio::io::BufReader;
 
-    /// Reads all lines, through a buffer so small that every mark and end is split.
+    /// Reads all lines through a buffer of `buffer` bytes. Small buffers split byte order marks and
+    /// line endings.
     fn lines(bytes: &[u8], buffer: usize) -> Result<Vec<Vec<u8>>, String> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .build()
@@ -164,7 +168,7 @@ mod tests {
 
     #[test]
     fn however_lines_are_saved_the_messages_are_the_same() {
-        // U+0A0A and U+0D0D have the bytes of line ends in them.
+        // In UTF-16, U+0A0A and U+0D0D contain the bytes of LF and CR.
         let clean = ["Zoë", "", "two words", "\u{a0a}\u{d0d}", "𝄞"];
         for ends in ["\n", "\r\n", "\r"] {
             for last in ["", ends] {
@@ -195,7 +199,8 @@ mod tests {
 
     #[test]
     fn what_a_payload_may_be_stays() {
-        // Bytes that are no UTF-8, a CR within a line, zeros, a mark that is not the first thing.
+        // The input has invalid UTF-8, a CR within a line, a zero byte, and a byte order mark that
+        // is not at the start.
         let saved = b"\xff\xfd\x80\n10%\r20%\na\0b\n\xef\xbb\xbfx\n\n";
         let found = lines(saved, 4096).unwrap();
         let right: [&[u8]; 5] = [b"\xff\xfd\x80", b"10%\r20%", b"a\0b", b"\xef\xbb\xbfx", b""];
@@ -225,7 +230,8 @@ mod tests {
     proptest! {
         #[test]
         fn lines_of_any_bytes_come_back(
-            // The first is text, so that it says nothing about an encoding.
+            // The first line is ASCII, so that it cannot be mistaken for a byte order mark or
+            // UTF-16.
             first in "[a-z]{1,5}",
             others in prop::collection::vec(prop::collection::vec(any::<u8>().prop_filter("no ends", |b| *b != b'\n' && *b != b'\r'), 0..8), 0..5),
             buffer in 1usize..9,

@@ -1,7 +1,8 @@
-//! The program `vela-client`: `produce`, `consume`, `read`, `copy`, `replay`.
+//! The `vela-client` program, with the commands `produce`, `consume`, `read`, `copy` and `replay`.
 //!
-//! Messages go to standard output, what a person wants to know while they go to standard error. It ends with 0 if all went well, with
-//! 1 if something failed, with 2 if it was called wrongly. An interrupt ends it in good order, with a summary.
+//! Messages go to standard output, and progress and errors to standard error. The exit code is 0 on
+//! success, 1 on failure, and 2 for invalid usage. An interrupt shuts the program down gracefully
+//! and prints a summary.
 
 mod args;
 mod cluster;
@@ -37,7 +38,8 @@ pub fn main() -> ExitCode {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .init();
-    // The allocator keeps freed memory for each thread, so pending messages that move between workers would be held twice.
+    // Use one worker thread. The allocator caches freed memory per thread, so pending messages that
+    // moved between workers would double the memory use.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()
@@ -45,7 +47,7 @@ pub fn main() -> ExitCode {
     let ended = match runtime {
         Ok(runtime) => {
             let ended = runtime.block_on(run(arguments));
-            // A read of standard input that never ends must not keep the program.
+            // Do not wait for a blocked read of standard input, which may never finish.
             runtime.shutdown_background();
             ended
         }
@@ -60,7 +62,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Why the program ends with an error, and with which code.
+/// A fatal error of the program, with its message and exit code.
 struct Failure {
     text: String,
     code: u8,
@@ -85,7 +87,7 @@ impl Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
-            // A topic, URL or setting that cannot be: it was called wrongly.
+            // An invalid topic, URL or setting is a usage error.
             Error::Config { .. } => Self::usage(error.to_string()),
             error => Self::new(error.to_string()),
         }
@@ -123,7 +125,8 @@ async fn connect(connection: &Connection) -> Result<Client> {
     builder.tls(connection.security().tls()).build().await
 }
 
-/// Says when to end: at the first interrupt. At the second the program ends at once.
+/// Reports the first SIGINT or SIGTERM, for a graceful shutdown. A second signal exits the process
+/// immediately.
 struct Interrupt(watch::Receiver<bool>);
 
 impl Interrupt {
@@ -135,7 +138,7 @@ impl Interrupt {
                     std::process::exit(130);
                 }
             }
-            // Without signals it lasts as long as the program.
+            // If signals cannot be received, keep the sender alive until all receivers are dropped.
             told.closed().await;
         });
         Self(heard)
@@ -145,7 +148,7 @@ impl Interrupt {
         *self.0.borrow()
     }
 
-    /// The output of a future, or nothing if an interrupt came first.
+    /// Awaits a future and returns its output, or `None` if an interrupt arrives first.
     async fn unless<F: Future>(&mut self, future: F) -> Option<F::Output> {
         tokio::select! {
             biased;
@@ -155,7 +158,7 @@ impl Interrupt {
     }
 }
 
-/// Waits for an interrupt or a request to end.
+/// Waits for SIGINT or SIGTERM. Returns `false` if signals cannot be received.
 async fn signal() -> bool {
     use tokio::signal::unix::{SignalKind, signal};
     let Ok(mut ended) = signal(SignalKind::terminate()) else {

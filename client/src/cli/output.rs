@@ -1,4 +1,4 @@
-//! Messages on standard output.
+//! Formats received messages for standard output.
 
 use super::args::Output;
 use crate::message::Message;
@@ -38,7 +38,8 @@ pub(super) fn show(
     }
 }
 
-/// `key:[…], properties:[…], content:` as `pulsar-client` writes it.
+/// Writes a message's prefix (`key:[…], properties:[…], content:`) in the format of
+/// `pulsar-client`.
 fn head(out: &mut impl Write, message: &Message<Bytes>, fault: Option<&str>) -> io::Result<()> {
     write!(out, "id:[{}], ", message.id())?;
     if let Some(key) = message.key() {

@@ -1,4 +1,4 @@
-//! `vela-client produce`.
+//! The `produce` command of `vela-client`.
 
 use super::args::{Compression, Connection, Produce};
 use super::lines::Lines;
@@ -16,9 +16,10 @@ use tokio::fs::File;
 use tokio::io::{AsyncBufRead, BufReader};
 use tokio::sync::mpsc;
 
-/// Receipts that are waited for in the background; beyond them a send waits for the oldest.
+/// Maximum number of receipts awaited in the background. Beyond it, sending waits for the oldest
+/// receipt.
 const RECEIPTS: usize = 100_000;
-/// A message of `--size`, in bytes: larger ones are refused before memory is asked for.
+/// Maximum value of `--size` in bytes. Larger sizes are rejected before any memory is allocated.
 const LONGEST_SIZE: usize = 1 << 30;
 
 pub(super) async fn run(
@@ -54,7 +55,7 @@ pub(super) async fn run(
     .await;
     drop(receipts);
     let flushed = interrupt.unless(producer.flush()).await;
-    // After an interrupt nobody waits for what is still on its way.
+    // After an interrupt, close the client instead of waiting for the pending sends.
     if flushed.is_none() {
         client.close();
     }
@@ -104,7 +105,7 @@ async fn producer(client: &Client, arguments: &Produce) -> crate::Result<Produce
     builder.build().await
 }
 
-/// Waits for receipts in the order of sending.
+/// Awaits the receipts in send order, and returns the progress counters and the first failure.
 async fn count(
     mut receipts: mpsc::Receiver<(SendFuture, usize)>,
     mut progress: Progress,
@@ -155,7 +156,7 @@ struct Sender<'a> {
     quiet: bool,
 }
 
-/// Whether to go on.
+/// Whether to continue sending.
 enum Next {
     Go,
     Stop,
@@ -189,7 +190,7 @@ impl Sender<'_> {
         }
     }
 
-    /// Sends the lines of what is called `name`.
+    /// Sends each line of `input` as a message. `name` identifies the input in errors.
     async fn send_lines(
         &mut self,
         name: &str,

@@ -1,4 +1,4 @@
-//! How far it is, on standard error, and the summary at the end.
+//! Progress output on standard error, and the final summary.
 
 use serde_json::json;
 use std::io::{IsTerminal, Write};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Counts messages and says so once a second.
+/// Counts messages and prints the progress once per second.
 pub(super) struct Progress {
     verb: &'static str,
     quiet: bool,
@@ -15,11 +15,11 @@ pub(super) struct Progress {
     told: Instant,
     told_messages: u64,
     told_bytes: u64,
-    /// Messages that are done.
+    /// Number of messages processed successfully.
     pub(super) messages: u64,
-    /// Their bytes, decoded.
+    /// Total decoded size of the processed messages in bytes.
     pub(super) bytes: u64,
-    /// Messages that failed.
+    /// Number of messages that failed.
     pub(super) failed: u64,
 }
 
@@ -40,13 +40,13 @@ impl Progress {
         }
     }
 
-    /// One more is done.
+    /// Counts one processed message of `bytes` bytes.
     pub(super) fn done(&mut self, bytes: usize) {
         self.messages += 1;
         self.bytes += bytes as u64;
     }
 
-    /// Says how fast it goes, if it is time.
+    /// Prints the current throughput, at most once per second.
     pub(super) fn tick(&mut self) {
         let passed = self.told.elapsed();
         if self.quiet || passed < EVERY {
@@ -58,7 +58,7 @@ impl Progress {
             passed,
         );
         let mut out = std::io::stderr().lock();
-        // A terminal keeps one line that changes; a file gets them all.
+        // On a terminal, overwrite a single line. Otherwise print a new line each time.
         let (begin, end) = if out.is_terminal() {
             ("\r", "\x1b[K")
         } else {
@@ -74,7 +74,7 @@ impl Progress {
         (self.told_messages, self.told_bytes) = (self.messages, self.bytes);
     }
 
-    /// The summary.
+    /// Prints the final summary.
     pub(super) fn finish(&self, interrupted: bool) {
         let passed = self.begun.elapsed();
         if self.json {
@@ -121,7 +121,7 @@ fn rates(messages: u64, bytes: u64, passed: Duration) -> String {
     )
 }
 
-/// Says when the next message may go, at so many per second; never if there is no rate.
+/// Paces messages at a fixed rate per second. A rate of 0 disables pacing.
 pub(super) struct Pace {
     interval: Option<Duration>,
     begun: Instant,
@@ -139,7 +139,8 @@ impl Pace {
         }
     }
 
-    /// When the next one may go. Kept from the beginning, so that a late one is made up for.
+    /// Returns the time at which the next message is due, or `None` without a rate. Times are
+    /// computed from the start, so delays are caught up.
     pub(super) fn next(&mut self) -> Option<Instant> {
         let interval = self.interval?;
         if self.count == 1 << 20 {

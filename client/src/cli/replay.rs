@@ -1,4 +1,5 @@
-//! `vela-client replay`: shows who will get the dead letters, asks, and sends them back.
+//! `vela-client replay`: shows which subscriptions would receive the dead letters, asks for
+//! confirmation, and sends them back to their original topics.
 
 use super::args::Connection;
 use super::cluster::Cluster;
@@ -11,12 +12,12 @@ use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 
-/// `replay`.
+/// The arguments of the `replay` command.
 #[derive(Debug, Args)]
 pub struct ReplayLetters {
     /// The dead-letter topic
     pub topic: TopicName,
-    /// Its subscription whose backlog is replayed and acknowledged
+    /// The subscription of the dead-letter topic whose backlog is replayed and acknowledged
     #[arg(long, short)]
     pub subscription_name: String,
     /// The admin API, which lists subscriptions: http://HOST:PORT or https://HOST:PORT
@@ -49,7 +50,7 @@ pub(super) async fn run(
     let shown = plan.left().clone();
     let mut replay = Replay::new(plan);
     let mut goes_on = Ok(true);
-    // A step is never cut short, so that an interrupt repeats no letter.
+    // Check for an interrupt only between steps, so that an interrupt causes no duplicate messages.
     while goes_on == Ok(true) && !interrupt.came() {
         goes_on = replay.step().await;
     }
@@ -78,7 +79,8 @@ async fn prepare(connection: &Connection, arguments: &ReplayLetters) -> Result<P
     let timeout = connection.operation_timeout;
     let broker = Cluster::new("broker", connection, &arguments.admin_url, timeout).await?;
     let (topic, name) = (&arguments.topic, &arguments.subscription_name);
-    // A mistyped name would become a new subscription, and replay again whatever the topic retains.
+    // Require an existing subscription. A mistyped name would create a new one and replay
+    // everything that the topic retains.
     let known = subscriptions(&broker, topic).await?;
     if !known.contains(name) {
         return Err(Failure::new(format!(
@@ -137,6 +139,6 @@ fn show(connection: &Connection, text: &str, object: &Value) -> io::Result<()> {
     if connection.json {
         return writeln!(io::stdout(), "{object}");
     }
-    // A letter's properties must not steer the terminal.
+    // Strip control characters, so that message properties cannot inject terminal escape sequences.
     writeln!(io::stdout(), "{}", text.replace(char::is_control, " "))
 }

@@ -1,17 +1,17 @@
-//! The flags for TLS and for signing in, which `vela-bench` has too.
+//! The command-line flags for TLS and authentication, shared by `vela-client` and `vela-bench`.
 
 use crate::auth::{Basic, OAuth2, Tls, Token};
 use crate::{AuthProvider, Error, Result, TlsOptions};
 use clap::Args;
 use std::path::PathBuf;
 
-/// Whom to trust, and who to be.
+/// The flags for TLS and authentication.
 #[derive(Debug, Clone, Args)]
 pub struct Security {
-    /// A token: the text, or token:TEXT, file:///PATH, env:NAME
+    /// Authentication token: the token itself, token:TEXT, file:///PATH or env:NAME
     #[arg(long, global = true, env = "PULSAR_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
-    /// Other credentials.
+    /// Credentials other than a token.
     #[command(flatten)]
     pub credentials: Credentials,
     /// Trust the certificates in this file instead of the public authorities
@@ -22,10 +22,11 @@ pub struct Security {
         env = "PULSAR_TLS_TRUST_CERT_PATH"
     )]
     pub tls_trust_cert_path: Option<PathBuf>,
-    /// The client's own certificate; without other credentials it signs in by it
+    /// The client's TLS certificate, which is also used for authentication if no other credentials
+    /// are given
     #[arg(long, global = true, value_name = "FILE", requires = "tls_key_file")]
     pub tls_certificate_file: Option<PathBuf>,
-    /// The key of the client's certificate
+    /// The private key of the client's certificate
     #[arg(
         long,
         global = true,
@@ -33,10 +34,10 @@ pub struct Security {
         requires = "tls_certificate_file"
     )]
     pub tls_key_file: Option<PathBuf>,
-    /// Take any certificate (tests only)
+    /// Accept any server certificate (for tests only)
     #[arg(long, global = true)]
     pub tls_allow_insecure: bool,
-    /// Take a certificate for another host's name
+    /// Accept a server certificate that does not match the host name
     #[arg(long, global = true)]
     pub tls_no_hostname_verification: bool,
 }
@@ -44,7 +45,8 @@ pub struct Security {
 /// The flags of basic authentication and OAuth 2.0.
 #[derive(Debug, Clone, Args)]
 pub struct Credentials {
-    /// Sign in with a name and a password, instead of a token; or env:NAME, if that variable has them
+    /// Authenticate with a user name and password instead of a token; env:NAME reads them from that
+    /// variable
     #[arg(
         long,
         global = true,
@@ -53,16 +55,17 @@ pub struct Credentials {
         hide_env_values = true
     )]
     pub basic_auth: Option<String>,
-    /// Sign in by OAuth 2.0, instead of either: a JSON file with client_id, client_secret and issuer_url
+    /// Authenticate with OAuth 2.0 instead of a token or password: a JSON file with client_id,
+    /// client_secret and issuer_url
     #[arg(long, global = true, value_name = "FILE")]
     pub oauth2_key_file: Option<PathBuf>,
-    /// The issuer, if not that of the key file
+    /// The OAuth 2.0 issuer, overriding the key file
     #[arg(long, global = true, value_name = "URL", requires = "oauth2_key_file")]
     pub oauth2_issuer_url: Option<String>,
-    /// The audience to ask tokens for
+    /// The audience to request OAuth 2.0 tokens for
     #[arg(long, global = true, value_name = "NAME", requires = "oauth2_key_file")]
     pub oauth2_audience: Option<String>,
-    /// The scopes to ask for, separated by spaces
+    /// The OAuth 2.0 scopes to request, separated by spaces
     #[arg(
         long,
         global = true,
@@ -76,7 +79,7 @@ pub struct Credentials {
 }
 
 impl Security {
-    /// The options for `pulsar+ssl://`.
+    /// Returns the TLS options for `pulsar+ssl://` URLs.
     #[must_use]
     pub fn tls(&self) -> TlsOptions {
         let mut tls = TlsOptions::new()
@@ -91,7 +94,7 @@ impl Security {
         tls
     }
 
-    /// The method to sign in by, if any.
+    /// Returns the authentication provider selected by the flags, if any.
     ///
     /// # Errors
     /// [`Error::Authentication`] if the credentials are malformed.

@@ -1,4 +1,5 @@
-//! Values as text: what is typed and shown of messages that have a schema.
+//! Converts between the text that the user types or sees and the payloads of messages with a
+//! schema.
 
 use super::args::{SchemaArguments, SchemaKind};
 use crate::schema::{Avro, Json, Schema, SchemaInfo, Text, value_of};
@@ -7,7 +8,8 @@ use bytes::Bytes;
 use serde_json::Value;
 use vela_input::{read_text, text};
 
-/// A schema whose values are bytes: those of the message, or of its JSON.
+/// The schema selected on the command line. Its values are bytes: the payload itself, or its JSON
+/// representation for Avro.
 pub(super) enum AsBytes {
     Plain,
     Text,
@@ -18,7 +20,8 @@ pub(super) enum AsBytes {
 impl AsBytes {
     pub(super) fn of(arguments: &SchemaArguments) -> Result<Self> {
         let definition = || match &arguments.schema_definition {
-            // What editors put around a text is no part of it: the broker would take it for another version.
+            // Trim surrounding whitespace, which would make the broker register a new schema
+            // version.
             Some(path) => read_text(path)
                 .map(|text| text.trim().to_owned())
                 .map_err(|error| {
@@ -41,7 +44,7 @@ impl AsBytes {
 
 fn parse(value: &Bytes) -> Result<Value> {
     serde_json::from_slice(value)
-        // A file with a byte order mark, or in UTF-16.
+        // Retry after decoding the text, in case the file has a byte order mark or is UTF-16.
         .or_else(|error| match text(value.to_vec()) {
             Ok(text) => serde_json::from_str(&text).map_err(|_| error.to_string()),
             Err(cause) => Err(cause),
@@ -72,7 +75,7 @@ impl Schema for AsBytes {
 
     fn decode(&self, payload: &Bytes, version: Option<&[u8]>) -> Result<Bytes> {
         match self {
-            // Shown as it is, whatever it is: a tool is there to look at what went wrong.
+            // Return the payload without validation, so that malformed messages can be inspected.
             Self::Plain | Self::Text | Self::Json(_) => Ok(payload.clone()),
             Self::Avro(schema) => Ok(schema.decode(payload, version)?.to_string().into()),
         }
@@ -121,7 +124,7 @@ mod tests {
         let json = AsBytes::of(&arguments(SchemaKind::Json)).unwrap();
         assert_eq!(json.encode(&value).unwrap(), value);
         json.encode(&Bytes::from_static(b"{")).unwrap_err();
-        // However the files were saved, definition and value are the same.
+        // The encoding and line endings of the files must not affect the definition or the value.
         let saved = |text: &str| -> Vec<u8> {
             let lines = format!("\u{feff}{}\r\n", text.replace(',', ",\r\n"));
             lines.encode_utf16().flat_map(u16::to_le_bytes).collect()

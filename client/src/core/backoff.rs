@@ -1,13 +1,13 @@
-//! Waiting longer after each failure, by chance a little less, so that many clients do not come back at once.
+//! Exponential backoff with jitter, so that many clients do not reconnect at the same moment.
 
 use super::{MILLIS, Nanos};
 
 /// How long to wait between attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackoffConfig {
-    /// Before the second attempt.
+    /// The delay before the first retry.
     pub initial: Nanos,
-    /// At most.
+    /// The maximum delay.
     pub max: Nanos,
 }
 
@@ -20,7 +20,8 @@ impl Default for BackoffConfig {
     }
 }
 
-/// The waits of one thing that is tried again and again: doubled each time, less up to a tenth.
+/// The backoff state of one retried operation. The delay doubles after each attempt, and jitter
+/// reduces it by up to a tenth.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     config: BackoffConfig,
@@ -28,7 +29,7 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Starts with the initial wait.
+    /// Creates a backoff that starts at the initial delay.
     #[must_use]
     pub fn new(config: BackoffConfig) -> Self {
         Self {
@@ -37,25 +38,25 @@ impl Backoff {
         }
     }
 
-    /// The next wait.
+    /// Returns the next delay, with jitter applied.
     pub fn next(&mut self, rng: &mut Rng) -> Nanos {
         let wait = self.next.min(self.config.max.max(1));
         self.next = wait.saturating_mul(2);
         wait - rng.below(wait / 10 + 1)
     }
 
-    /// It worked: start small again.
+    /// Resets the backoff to the initial delay after a success.
     pub fn reset(&mut self) {
         self.next = self.config.initial.max(1);
     }
 }
 
-/// Numbers from a seed (SplitMix64).
+/// A deterministic pseudo-random number generator (SplitMix64).
 #[derive(Debug, Clone)]
 pub struct Rng(u64);
 
 impl Rng {
-    /// The same seed gives the same numbers.
+    /// Creates a generator. The same seed gives the same sequence.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self(seed)
@@ -68,7 +69,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `n`, or 0 if `n` is 0.
+    /// Returns a random number below `n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(n)) >> 64) as u64
     }
@@ -91,7 +92,8 @@ mod tests {
                 wait <= upper && wait >= upper - upper / 10,
                 "{wait} of {upper}"
             );
-            // The jitter of one wait does not shrink the next: it is the wait before jitter that doubles.
+            // The delay doubles before jitter is applied, so the jitter of one delay does not
+            // shrink the next.
         }
         backoff.reset();
         assert!(backoff.next(&mut rng) <= 100);

@@ -1,4 +1,5 @@
-//! Settings of the machine and of producers, with Pulsar's names and defaults. Times are nanoseconds.
+//! Settings of the client's state machine and of producers, with Pulsar's names and defaults. Times
+//! are in nanoseconds.
 
 use bytes::Bytes;
 use vela_proto::{CompressionType, Schema};
@@ -11,9 +12,9 @@ use crate::error::{Error, Result};
 /// Credentials as the protocol carries them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthData {
-    /// `token`, `tls`, `basic`, ...
+    /// The name of the authentication method, such as `token`, `tls` or `basic`.
     pub method: String,
-    /// What the method sends.
+    /// The method's authentication data.
     pub data: Bytes,
 }
 
@@ -22,29 +23,32 @@ pub struct AuthData {
 pub struct MachineConfig {
     /// One or more `pulsar://host:port` or `pulsar+ssl://host:port`, tried in turn.
     pub service_urls: Vec<String>,
-    /// Said in CONNECT.
+    /// The client version sent in CONNECT.
     pub client_version: String,
-    /// Which advertised address lookups ask for.
+    /// The name of the advertised listener that lookups request.
     pub listener_name: Option<String>,
-    /// Credentials are asked for with [`Event::Authenticate`](super::Event::Authenticate).
+    /// Whether the client authenticates. If so, credentials are requested with
+    /// [`Event::Authenticate`](super::Event::Authenticate).
     pub authentication: bool,
-    /// Time for a question, and for the first opening of a producer or consumer.
+    /// Timeout for a request, and for the initial creation of a producer or consumer.
     pub operation_timeout: Nanos,
-    /// Time from asking for a socket to CONNECTED.
+    /// Timeout from requesting a socket until CONNECTED arrives.
     pub connection_timeout: Nanos,
-    /// Silence after which a PING is sent; after as much again the connection is given up.
+    /// Idle time after which a PING is sent. After twice this time without input, the connection is
+    /// closed.
     pub keep_alive_interval: Nanos,
-    /// Between attempts to reconnect.
+    /// The backoff between reconnection attempts.
     pub backoff: BackoffConfig,
-    /// Redirects that one lookup follows.
+    /// Maximum number of redirects that one lookup follows.
     pub max_lookup_redirects: u32,
-    /// Connections to each broker, over which producers and consumers are spread.
+    /// Number of connections to each broker, over which producers and consumers are spread.
     pub connections_per_broker: u64,
-    /// Bytes of the largest message, where the broker does not say.
+    /// Maximum message size in bytes, used if the broker does not announce its own limit.
     pub max_message_size: usize,
-    /// Seed of all chance in the machine (jitter).
+    /// Seed for the state machine's random backoff jitter.
     pub seed: u64,
-    /// The wall clock, in milliseconds since 1970, at time 0. See also [`Machine::set_wall_clock`](super::Machine::set_wall_clock).
+    /// The Unix time in milliseconds at the state machine's time 0. See also
+    /// [`Machine::set_wall_clock`](super::Machine::set_wall_clock).
     pub wall_ms: u64,
 }
 
@@ -69,10 +73,10 @@ impl Default for MachineConfig {
 }
 
 impl MachineConfig {
-    /// Refuses what cannot be.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// The setting, its value, and what would be right.
+    /// If a setting is invalid. The error names the setting, its value and the valid values.
     pub fn check(&self) -> Result<()> {
         if self.service_urls.is_empty() {
             return Err(refuse("service_url", "", "name at least one broker"));
@@ -120,38 +124,40 @@ pub fn check_service_url(url: &str) -> Result<()> {
 pub struct ProducerConfig {
     /// Full name of the topic or partition.
     pub topic: String,
-    /// Index of the partition; -1 if the topic has none.
+    /// Index of the partition, or -1 if the topic is not partitioned.
     pub partition: i32,
-    /// Name; the broker gives one if absent.
+    /// The producer's name. If absent, the broker assigns a name.
     pub name: Option<String>,
-    /// Whether others may produce at the same time.
+    /// Whether other producers may publish to the topic at the same time.
     pub access_mode: AccessMode,
-    /// Shown in the broker's statistics.
+    /// Producer properties, which are shown in the broker's statistics.
     pub properties: Vec<(String, String)>,
     /// Schema that the producer writes.
     pub schema: Option<Schema>,
-    /// Messages are sent in batches; `None`: one by one.
+    /// The batching settings. `None` sends each message individually.
     pub batching: Option<Batching>,
-    /// Of the payload.
+    /// The compression algorithm for payloads.
     pub compression: CompressionType,
-    /// Messages larger than the broker takes are sent in chunks. Not together with `batching`.
+    /// Whether messages above the broker's maximum size are split into chunks. Cannot be combined
+    /// with `batching`.
     pub chunking: bool,
-    /// Most bytes of payload in a chunk; 0: what the broker takes.
+    /// Maximum payload size of a chunk in bytes; 0 uses the broker's limit.
     pub chunk_max_message_size: usize,
-    /// Time from sending until the receipt; 0: for ever.
+    /// Timeout from sending a message until its receipt; 0 disables the timeout.
     pub send_timeout: Nanos,
-    /// Most messages without receipt; 0: no limit of its own.
+    /// Maximum number of messages without a receipt; 0 means no per-producer limit.
     pub max_pending_messages: usize,
-    /// Sends were admitted by somebody above, who also limits their number: this producer only accounts.
+    /// Whether a higher layer, such as a partitioned producer, has already admitted the sends and
+    /// limits their number. This producer then only counts them.
     pub admitted_upstream: bool,
-    /// Sequence id of the first message; `None`: behind the last that the broker knows.
+    /// Sequence id of the first message. `None` continues after the last id that the broker knows.
     pub initial_sequence_id: Option<u64>,
-    /// A subscription made along with the producer, from the earliest message on.
+    /// A subscription to create together with the producer, starting at the earliest message.
     pub initial_subscription: Option<String>,
 }
 
 impl ProducerConfig {
-    /// Pulsar's defaults for `topic`.
+    /// Returns Pulsar's default settings for a producer on `topic`.
     #[must_use]
     pub fn new(topic: impl Into<String>) -> Self {
         Self {
@@ -173,10 +179,10 @@ impl ProducerConfig {
         }
     }
 
-    /// Refuses what cannot be.
+    /// Validates the settings.
     ///
     /// # Errors
-    /// The setting, its value, and what would be right.
+    /// If a setting is invalid. The error names the setting, its value and the valid values.
     pub fn check(&self) -> Result<()> {
         if self.chunking && self.batching.is_some() {
             return Err(refuse(

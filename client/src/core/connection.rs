@@ -1,4 +1,4 @@
-//! One connection to one broker: its handshake, its keep-alive, and what it has to write.
+//! The state of one connection to a broker: handshake, keep-alive and pending output.
 
 use std::collections::VecDeque;
 
@@ -10,33 +10,36 @@ use vela_proto::{BaseCommand, CommandAuthResponse, CommandConnect, FeatureFlags}
 use super::lookup::Owner;
 use super::{AuthData, MachineConfig, Nanos, ProducerKey};
 
-/// The version of the protocol that is spoken: that of Pulsar 3 and later.
+/// The protocol version that the client speaks, which is that of Pulsar 3 and later.
 pub const PROTOCOL_VERSION: i32 = 21;
 
-/// Bytes of output at which a connection takes no more sends; they stay with their producers until the socket has taken some. A send
-/// more may be there, and commands other than SEND are always taken.
+/// Bytes of unwritten output at which a connection stops accepting sends. Further sends stay queued
+/// in their producers until the socket drains. One send may exceed the limit, and commands other
+/// than SEND are always accepted.
 pub const MAX_UNSENT: usize = 1024 * 1024;
 
-/// Bytes of commands other than SEND that may wait for a broker to read them; at more the connection is closed. What a broker is told for
-/// what it sends - PONG, FLOW, acknowledgements of what is damaged - would else grow for as long as it sends and does not read.
+/// Maximum bytes of unwritten commands other than SEND, above which the connection is closed.
+/// Without it, a broker that keeps sending but never reads would make the responses (PONG, FLOW,
+/// acknowledgments of corrupt messages) grow without bound.
 pub(crate) const MAX_UNSENT_COMMANDS: usize = 64 * 1024 * 1024;
 
-/// The largest frame taken from a broker, in bytes. The broker's own limit is only known once it has answered, and memory is given to a
-/// frame as it arrives, not as it is announced.
+/// Maximum size in bytes of a frame accepted from a broker. The broker's own limit is unknown until
+/// CONNECTED. Memory is allocated as a frame's bytes arrive, not for its announced size.
 const MAX_FRAME: usize = 256 * 1024 * 1024;
 
-/// From here on, in bytes, a payload is passed on as it is; below it is cheaper to copy than to write as a piece of its own.
+/// Payloads smaller than this many bytes are copied into the output buffer, which is cheaper than
+/// writing them separately. Larger payloads are queued without copying.
 const COPY_BELOW: usize = 4 * 1024;
 
-/// What a connection has to write.
+/// The pending output of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct Output {
     chunks: VecDeque<Bytes>,
     tail: BytesMut,
     len: usize,
-    /// Bytes of `len` that are not of sends; at most so many.
+    /// An upper bound of the bytes in `len` that belong to commands other than SEND.
     commands: usize,
-    /// Whoever writes knows that there is something.
+    /// Whether the writer task has been notified of the pending output.
     told: bool,
 }
 
@@ -49,13 +52,13 @@ impl Output {
         self.commands += written;
     }
 
-    /// A command that is encoded already.
+    /// Appends an already encoded command other than SEND.
     pub(crate) fn push_command(&mut self, bytes: Bytes) {
         self.commands += bytes.len();
         self.push(bytes);
     }
 
-    /// Bytes that are not of sends, as far as is known: never fewer.
+    /// Returns an upper bound of the pending bytes that belong to commands other than SEND.
     pub(crate) fn commands(&self) -> usize {
         self.commands
     }
@@ -94,7 +97,8 @@ impl Output {
         self.len
     }
 
-    /// Whether whoever writes must be told now that there is something.
+    /// Returns `true` if there is pending output of which the writer task has not been notified,
+    /// and marks it as notified.
     pub(crate) fn tell(&mut self) -> bool {
         let tell = !self.told && self.len > 0;
         self.told |= tell;
@@ -102,14 +106,14 @@ impl Output {
     }
 }
 
-/// Where a connection leads. Those who want the same share it.
+/// The key of a pooled connection. Producers and consumers with the same key share the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct Address {
-    /// What the socket connects to.
+    /// The URL that the socket connects to.
     pub(crate) url: String,
     /// The broker behind a proxy, as `host:port`.
     pub(crate) proxy_to: Option<String>,
-    /// Which of several connections to the same broker.
+    /// The connection's index among the connections to the same broker.
     pub(crate) slot: u64,
 }
 
@@ -117,7 +121,7 @@ pub(crate) struct Address {
 pub(crate) enum State {
     /// The socket is being connected.
     Connecting,
-    /// CONNECT is sent, or the credentials for it are awaited.
+    /// CONNECT has been sent, or is waiting for its credentials.
     Handshake,
     Ready,
 }
@@ -127,25 +131,26 @@ pub(crate) struct Connection {
     pub(crate) state: State,
     pub(crate) decoder: FrameDecoder,
     pub(crate) output: Output,
-    /// Wait for the connection to be ready.
+    /// The producers, consumers and requests that wait for the connection to become ready.
     pub(crate) waiters: Vec<Owner>,
-    /// Producers that have more than the connection has room for, in turn.
+    /// Producers whose sends wait for space in the output buffer, in the order in which they are
+    /// served.
     pub(crate) blocked: VecDeque<ProducerKey>,
     pub(crate) protocol_version: i32,
     pub(crate) max_message_size: usize,
     pub(crate) features: FeatureFlags,
-    /// The earliest timer that is set.
+    /// The deadline of the earliest timer set for this connection.
     pub(crate) armed: Nanos,
     started: Nanos,
     heard: Nanos,
     pinged: bool,
-    /// CONNECT is sent.
+    /// Whether CONNECT has been sent.
     pub(crate) said_hello: bool,
-    /// Credentials were asked for and are not there yet.
+    /// Whether credentials have been requested and have not arrived yet.
     pub(crate) authenticating: bool,
 }
 
-/// What a connection's timer found.
+/// The action required when a connection's timer fires.
 pub(crate) enum Overdue {
     Nothing,
     Ping,
@@ -173,7 +178,7 @@ impl Connection {
         }
     }
 
-    /// Whether it is one with TLS.
+    /// Returns whether the connection uses TLS.
     pub(crate) fn is_secure(&self) -> bool {
         self.address.url.starts_with("pulsar+ssl://")
     }
@@ -240,7 +245,7 @@ impl Connection {
         self.said_hello = true;
     }
 
-    /// Answers a challenge.
+    /// Sends AUTH_RESPONSE in reply to a challenge.
     pub(crate) fn respond(&mut self, config: &MachineConfig, auth: AuthData) {
         let response = CommandAuthResponse {
             client_version: Some(config.client_version.clone()),
@@ -257,7 +262,7 @@ impl Connection {
     }
 }
 
-/// A command of nothing but its type.
+/// Returns a command with only its type set.
 pub(crate) fn base(kind: Type) -> BaseCommand {
     BaseCommand {
         r#type: kind as i32,

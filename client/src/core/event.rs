@@ -1,4 +1,4 @@
-//! What the machine tells whoever drives it.
+//! The events that the client's state machine reports to its driver.
 
 use bytes::Bytes;
 use vela_proto as proto;
@@ -8,119 +8,127 @@ use super::{CallKey, ConnKey, ConsumerKey, ProducerKey, WatchKey};
 use crate::error::{Error, Result};
 use crate::id::MessageId;
 
-/// Something happened, or must be done. `S` is what travels with a send, see [`Ticket`](super::Ticket).
+/// A notification or an IO request from the state machine. `S` is the value attached to each send,
+/// see [`Ticket`](super::Ticket).
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Event<S> {
     /// Connect a socket to `url`, then call [`Machine::connected`](super::Machine::connected), or
     /// [`connection_lost`](super::Machine::connection_lost) if that fails.
     Connect {
-        /// The connection.
+        /// The connection that the socket is for.
         conn: ConnKey,
-        /// `pulsar://host:port` or `pulsar+ssl://host:port`.
+        /// The broker's URL: `pulsar://host:port` or `pulsar+ssl://host:port`.
         url: String,
     },
-    /// Close the socket; the machine has already forgotten the connection. What it still had to write is lost.
+    /// Close the socket. The state machine has already removed the connection and discarded its
+    /// unwritten output.
     Disconnect {
-        /// The connection.
+        /// The connection to close.
         conn: ConnKey,
-        /// Why.
+        /// The reason for closing the connection.
         why: String,
     },
-    /// There is something to write on this connection where there was nothing before.
+    /// The connection's output has become non-empty and should be written.
     Transmit {
-        /// The connection.
+        /// The connection that has output.
         conn: ConnKey,
     },
-    /// Credentials are needed: answer with [`Machine::authenticate`](super::Machine::authenticate).
+    /// Credentials are needed. Provide them with
+    /// [`Machine::authenticate`](super::Machine::authenticate).
     Authenticate {
-        /// The connection.
+        /// The connection to authenticate.
         conn: ConnKey,
-        /// The broker's challenge; `None` at first.
+        /// The broker's challenge, or `None` for the initial CONNECT.
         challenge: Option<Bytes>,
     },
-    /// A producer is open for the first time.
+    /// A producer has been created at the broker for the first time.
     ProducerOpened {
-        /// The producer.
+        /// The producer that was created.
         producer: ProducerKey,
-        /// Its name.
+        /// The producer's name.
         name: String,
-        /// The last sequence id the broker knows of this name; -1 if none.
+        /// The last sequence id that the broker has stored for this producer name, or -1 if none.
         last_sequence_id: i64,
-        /// The version of its schema; empty without.
+        /// The version of the producer's schema, or empty without a schema.
         schema_version: Bytes,
     },
-    /// A producer could not be opened, or has come to an end by itself. All its sends have had theirs; the machine has forgotten it.
+    /// A producer could not be created, or has failed permanently. All its sends have completed,
+    /// and the state machine has removed it.
     ProducerFailed {
-        /// The producer.
+        /// The producer that failed.
         producer: ProducerKey,
-        /// Why.
+        /// The cause of the failure.
         error: Error,
     },
-    /// A producer is closed as asked. All its sends have had their ends; the machine has forgotten it.
+    /// A producer has been closed as requested. All its sends have completed, and the state machine
+    /// has removed it.
     ProducerClosed {
-        /// The producer.
+        /// The producer that was closed.
         producer: ProducerKey,
     },
-    /// Sends have come to their end.
+    /// One or more sends have succeeded or failed.
     Sends(SendsDone<S>),
-    /// All that was sent before a [`flush`](super::Machine::flush) has come to its end.
+    /// All sends made before a [`flush`](super::Machine::flush) have completed.
     Flushed {
-        /// The producer.
+        /// The producer that was flushed.
         producer: ProducerKey,
-        /// What `flush` answered.
+        /// The flush id that `flush` returned.
         flush: u64,
     },
-    /// Something happened to a consumer. It is forgotten after [`ConsumerEvent::Closed`].
+    /// An event of a consumer. The state machine removes the consumer after
+    /// [`ConsumerEvent::Closed`].
     Consumer {
-        /// The consumer.
+        /// The consumer that the event concerns.
         consumer: ConsumerKey,
-        /// What happened.
+        /// The consumer's event.
         event: ConsumerEvent,
     },
-    /// A consumer could not be opened, or has come to an end by itself. The machine has forgotten it, and its unanswered calls with it.
+    /// A consumer could not subscribe, or has failed permanently. The state machine has removed it
+    /// and its pending calls.
     ConsumerFailed {
-        /// The consumer.
+        /// The consumer that failed.
         consumer: ConsumerKey,
-        /// Why.
+        /// The cause of the failure.
         error: Error,
     },
-    /// The answer to a question.
+    /// A request, such as a lookup or a schema request, has completed.
     Answer {
-        /// The question.
+        /// The key of the request.
         call: CallKey,
-        /// Its answer.
+        /// The result of the request.
         result: Result<Answer>,
     },
-    /// The topics that a watch is over have changed.
+    /// The set of topics matched by a topic list watcher has changed.
     Topics {
-        /// The watch.
+        /// The watcher whose topics changed.
         watch: WatchKey,
-        /// What changed.
+        /// The change to the topic list.
         change: TopicsChanged,
     },
-    /// The broker watches no topics, or not these: ask for the list now and then instead. The watch is over.
+    /// A watcher has ended because the broker does not support watching these topics. Poll the
+    /// topic list instead.
     WatchFailed {
-        /// The watch.
+        /// The watcher that failed.
         watch: WatchKey,
-        /// Why.
+        /// The cause of the failure.
         error: Error,
     },
 }
 
-/// Sends of one entry that have ended together.
+/// The sends of one entry, which complete together.
 #[derive(Debug)]
 pub struct SendsDone<S> {
-    /// Of which producer.
+    /// The producer that made the sends.
     pub producer: ProducerKey,
-    /// Where they lie, or why they do not.
+    /// The position of the stored entry, or the error.
     pub result: Result<Receipt>,
-    /// What came with them, in the order of sending.
+    /// The tickets attached to the sends, in send order.
     pub sends: Vec<S>,
 }
 
 impl<S> SendsDone<S> {
-    /// Each send with its own result.
+    /// Returns each send's ticket with its own message id or error.
     pub fn each(self) -> impl Iterator<Item = (S, Result<MessageId>)> {
         let Self { result, sends, .. } = self;
         (0..).zip(sends).map(move |(index, send)| {
@@ -133,23 +141,25 @@ impl<S> SendsDone<S> {
     }
 }
 
-/// Where an entry lies.
+/// The position at which the broker stored an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receipt {
-    /// Ledger; `u64::MAX` if the broker had the message already (deduplication) or keeps none.
+    /// The ledger id, or `u64::MAX` if the broker deduplicated the message or does not store
+    /// messages.
     pub ledger: u64,
-    /// Entry in the ledger.
+    /// The entry id within the ledger.
     pub entry: u64,
-    /// Partition of the topic; -1 if it has none.
+    /// The partition index, or -1 if the topic is not partitioned.
     pub partition: i32,
-    /// Messages in the entry if it is a batch, else 0.
+    /// Number of messages in the entry if it is a batch, otherwise 0.
     pub batch_size: i32,
-    /// Ledger and entry of the first chunk, if it was sent in chunks; `ledger` and `entry` are the last one's.
+    /// For a chunked message, the ledger and entry ids of the first chunk. `ledger` and `entry`
+    /// then refer to the last chunk.
     pub first_chunk: Option<(u64, u64)>,
 }
 
 impl Receipt {
-    /// The identity of message `index` of the entry.
+    /// Returns the id of the message at `index` in the entry.
     #[must_use]
     pub fn message_id(&self, index: i32) -> MessageId {
         MessageId {
@@ -163,48 +173,49 @@ impl Receipt {
     }
 }
 
-/// What a question was answered.
+/// The successful result of a request to a broker.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum Answer {
-    /// Partitions of a topic; 0 if it has none.
+    /// A topic's number of partitions, or 0 if it is not partitioned.
     Partitions(u32),
-    /// Topics of a namespace, partitions one by one.
+    /// The topics of a namespace, with each partition listed separately.
     Topics {
-        /// Full names; empty if unchanged.
+        /// The full topic names. Empty if the list is unchanged.
         topics: Vec<String>,
-        /// The broker applied the pattern.
+        /// Whether the broker has filtered the list by the pattern.
         filtered: bool,
-        /// Hash of the list.
+        /// The broker's hash of the topic list.
         hash: Option<String>,
-        /// The list differs from the one whose hash was given.
+        /// Whether the list differs from the list whose hash was in the request.
         changed: bool,
     },
     /// A schema of a topic.
     Schema {
-        /// The schema.
+        /// The schema definition.
         schema: proto::Schema,
-        /// Its version, opaque.
+        /// The schema's opaque version.
         version: Bytes,
     },
-    /// The version under which a schema is registered, opaque.
+    /// The opaque version under which a schema is registered.
     SchemaVersion(Bytes),
-    /// The broker that serves a topic.
+    /// The URL of the broker that serves a topic.
     Broker(String),
-    /// The transaction that a coordinator has opened, added to or ended.
+    /// The id of the transaction that a coordinator has opened, extended or ended.
     Transaction(super::TransactionId),
 }
 
-/// A change in the topics that a watch is over.
+/// A change to the topics matched by a topic list watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TopicsChanged {
-    /// All topics: the first answer, and after a reconnect if the list had changed meanwhile.
+    /// The complete list, reported initially and after a reconnect if the list changed in the
+    /// meantime.
     All(Vec<String>),
-    /// Topics that came and went.
+    /// An incremental change to the list.
     Some {
-        /// New.
+        /// The newly matching topics.
         added: Vec<String>,
-        /// Gone.
+        /// The deleted topics.
         removed: Vec<String>,
     },
 }

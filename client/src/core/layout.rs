@@ -1,4 +1,4 @@
-//! The segments of a scalable topic, and which of them takes a message.
+//! The segment layout of a scalable topic, and the routing of messages to segments.
 
 use std::ops::RangeInclusive;
 
@@ -9,22 +9,25 @@ use crate::message::OutgoingMessage;
 use crate::routing::murmur3_32;
 use crate::topic::{SCALABLE, SEGMENT};
 
-/// Most segments in a layout. Each gets a producer or a consumer, so a larger layout is refused.
+/// Maximum number of segments in a layout. Each needs a producer or consumer, so a larger layout is
+/// rejected.
 const MAX_SEGMENTS: usize = 65_536;
 
-/// The property of a client that follows the layout. Other clients keep an ordinary topic from being migrated.
+/// The property that marks a producer or consumer as following the segment layout. Clients without
+/// it prevent an ordinary topic from being migrated to a scalable topic.
 pub(crate) const MANAGED: (&str, &str) = ("__pulsar.v5.managed", "true");
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Segment {
     pub(crate) id: u64,
-    /// The name for PRODUCER and SUBSCRIBE.
+    /// The segment's topic name for PRODUCER and SUBSCRIBE.
     pub(crate) topic: String,
-    /// It is an ordinary topic or a partition, and may have keys of any hash.
+    /// Whether the segment is an ordinary topic or partition, which may contain keys of any hash.
     pub(crate) is_legacy: bool,
-    /// The first hashes of all buckets but the first.
+    /// The boundaries between the segment's entry buckets: the first hash of each bucket except the
+    /// first.
     pub(crate) bucket_splits: Vec<u32>,
-    /// The high 16 bits of its keys' hashes.
+    /// The segment's range of the upper 16 bits of the key hash.
     range: RangeInclusive<u32>,
 }
 
@@ -46,7 +49,8 @@ impl Segment {
         self.range.start() <= other.range.end() && other.range.start() <= self.range.end()
     }
 
-    /// The name that a producer or consumer has on this segment, as in the Java client. Deduplication relies on this form.
+    /// Returns a producer's or consumer's name on this segment, in the Java client's format.
+    /// Deduplication relies on this format.
     pub(crate) fn client_name(&self, name: &str) -> String {
         format!("{name}-seg-{}", self.id)
     }
@@ -55,14 +59,16 @@ impl Segment {
 #[derive(Debug, Default)]
 pub(crate) struct Layout {
     pub(crate) epoch: u64,
-    /// In the order of their ranges; partitions in that of their numbers.
+    /// The active segments, sorted by hash range, or by partition number if they are partitions.
     pub(crate) active: Vec<Segment>,
     pub(crate) sealed: Vec<Segment>,
 }
 
 impl Layout {
+    /// Builds a layout from the broker's segment graph.
+    ///
     /// # Errors
-    /// If there are too many segments, or a hash has not exactly one active segment.
+    /// If there are too many segments, or the active segments do not cover every hash exactly once.
     pub(crate) fn new(topic: &str, dag: ScalableTopicDag) -> Result<Self> {
         let count = dag.segments.len();
         if count > MAX_SEGMENTS {
@@ -100,7 +106,7 @@ impl Layout {
         self.sealed.iter().chain(&self.active)
     }
 
-    /// The index in `active` of the segment for a hash.
+    /// Returns the index in `active` of the segment that owns `hash`.
     pub(crate) fn index_of(&self, hash: u32) -> usize {
         match self.active.first() {
             Some(first) if first.is_legacy => (hash & 0x7fff_ffff) as usize % self.active.len(),
@@ -110,9 +116,12 @@ impl Layout {
         }
     }
 
-    /// The hash that routes a producer's message number `number`, in this layout and in later ones.
+    /// Returns the routing hash of a producer's message number `number`, which also applies in
+    /// later layouts.
     ///
-    /// Messages without a key take the segments in turn. One with a sequence id goes by that, so that its repeat meets it.
+    /// Messages without a key are spread round-robin over the segments. A message without a key but
+    /// with an explicit sequence id is routed by that id, so that a duplicate reaches the same
+    /// segment.
     pub(crate) fn hash_of(&self, message: &OutgoingMessage, number: u64) -> u32 {
         if let Some(key) = &message.key {
             return murmur3_32(key.text.as_bytes());
@@ -133,7 +142,8 @@ impl Layout {
     }
 }
 
-/// The hash that chooses a message's bucket. Its key is the one that a broker hashes for Key_Shared.
+/// Returns the hash that selects a message's entry bucket. It uses the same key that the broker
+/// hashes for Key_Shared.
 pub(crate) fn bucket_hash(message: &OutgoingMessage) -> u16 {
     let hash = match (&message.ordering_key, &message.key) {
         (Some(key), _) => murmur3_32(key),

@@ -1,11 +1,12 @@
-//! The way of a producer, consumer, watch or question to the connection it needs: which broker, which connection, and when to try again.
+//! The state of a producer, consumer, watcher or request on its way to a connection: topic lookup,
+//! connecting, opening and retrying.
 
 use super::backoff::{Backoff, BackoffConfig};
 use super::{CallKey, ConnKey, ConsumerKey, Nanos, ProducerKey, WatchKey};
 use crate::error::Error;
 use vela_proto::ServerError;
 
-/// Whoever needs a connection.
+/// A producer, consumer, watcher, request or layout session that needs a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Owner {
     Producer(ProducerKey),
@@ -15,50 +16,51 @@ pub(crate) enum Owner {
     Layout(WatchKey),
 }
 
-/// What is to be done on a connection once it is ready.
+/// The command to send on a connection once it is ready.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// LOOKUP.
+    /// Send LOOKUP.
     Lookup { authoritative: bool, redirects: u32 },
-    /// PRODUCER, SUBSCRIBE, or the question.
+    /// Send PRODUCER, SUBSCRIBE, or the request itself.
     Open,
 }
 
-/// Where somebody is on the way.
+/// The current stage of looking up a broker, connecting to it and opening there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// Nowhere: until `at`, then from the start.
+    /// Not connected. A new attempt starts at time `at`.
     Retry { at: Nanos },
-    /// The connection is being made.
+    /// Waiting for the connection to become ready.
     Connecting { conn: ConnKey, step: Step },
-    /// LOOKUP is asked.
+    /// Waiting for the response to LOOKUP.
     LookingUp { conn: ConnKey, redirects: u32 },
-    /// It is being opened.
+    /// Waiting for the response to PRODUCER, SUBSCRIBE, or the request itself.
     Opening { conn: ConnKey },
-    /// The broker said that opening will take its time (WaitForExclusive).
+    /// The broker has queued the producer until it gets exclusive access (WaitForExclusive).
     Queued { conn: ConnKey },
-    /// It is there.
+    /// Successfully opened on the connection.
     Attached { conn: ConnKey },
 }
 
-/// The way of one owner.
+/// The lookup, connection and retry state of one producer, consumer, watcher or request.
 #[derive(Debug)]
 pub(crate) struct Way {
     pub(crate) place: Place,
     pub(crate) backoff: Backoff,
-    /// It was open once: from then on it is tried again for ever.
+    /// Whether opening has succeeded before. If so, reconnection is retried without a time limit.
     pub(crate) established: bool,
-    /// Until then the first opening must succeed.
+    /// The deadline for the first successful opening.
     pub(crate) give_up_at: Nanos,
-    /// What the last attempt failed with.
+    /// The error of the last failed attempt.
     pub(crate) last_error: Option<Error>,
-    /// The broker named the next one itself: no lookup, once.
+    /// The URL of a broker assigned by the previous broker. The next attempt uses it and skips the
+    /// lookup.
     pub(crate) assigned: Option<String>,
-    /// When a broker last sent it elsewhere.
+    /// The time at which a broker last closed this producer or consumer.
     pub(crate) moved_at: Option<Nanos>,
-    /// The topic has moved to another cluster: look up there.
+    /// The service URL of the cluster to which the topic has migrated, used for later lookups.
     pub(crate) service: Option<String>,
-    /// The earliest timer that is set.
+    /// The deadline of the earliest timer set for this state.
     pub(crate) armed: Nanos,
 }
 
@@ -77,7 +79,7 @@ impl Way {
         }
     }
 
-    /// The connection it is on, or waits for.
+    /// Returns the connection that is in use or being waited for.
     pub(crate) fn conn(&self) -> Option<ConnKey> {
         match self.place {
             Place::Retry { .. } => None,
@@ -96,7 +98,8 @@ impl Way {
         }
     }
 
-    /// Is the first opening under way, with a time limit?
+    /// Returns whether the first opening is in progress, and so is subject to the operation
+    /// timeout.
     fn is_limited(&self) -> bool {
         !self.established && !matches!(self.place, Place::Queued { .. } | Place::Attached { .. })
     }
@@ -113,12 +116,12 @@ impl Way {
         }
     }
 
-    /// Whether the time for the first opening is over.
+    /// Returns whether the deadline for the first opening has passed.
     pub(crate) fn is_over(&self, now: Nanos) -> bool {
         self.is_limited() && self.give_up_at <= now
     }
 
-    /// It works.
+    /// Records a successful opening on `conn`, and resets the backoff.
     pub(crate) fn succeeded(&mut self, conn: ConnKey) {
         self.place = Place::Attached { conn };
         self.established = true;
@@ -127,7 +130,7 @@ impl Way {
     }
 }
 
-/// Whether trying again may help.
+/// Returns whether an attempt that failed with `error` should be retried.
 pub(crate) fn is_retriable(error: &Error, established: bool) -> bool {
     let Error::Broker { code, .. } = error else {
         let passing = matches!(

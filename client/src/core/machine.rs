@@ -37,7 +37,7 @@ use producer_slot::ProducerSlot;
 use scalable::ScalableProducer;
 pub(crate) use scalable::no_transactions;
 
-/// Whose timer it is.
+/// The object that a timer belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     Conn(ConnKey),
@@ -47,17 +47,18 @@ enum Timer {
     Scalable(ProducerKey),
 }
 
-/// Timers that are set. Each owner remembers its earliest; those it has moved away from do nothing when they come.
+/// The heap of pending timers. Each owner remembers its earliest deadline, and stale timers are
+/// ignored when they fire.
 type Timers = BinaryHeap<Reverse<(Nanos, Timer)>>;
 
-/// The whole client, without IO. `S` is what travels with each send.
+/// The state machine of the whole client, without IO. `S` is the ticket attached to each send.
 pub struct Machine<S> {
     config: MachineConfig,
     rng: Rng,
-    /// The wall clock in milliseconds, and when it was so.
+    /// A reading of the wall clock in milliseconds, and the monotonic time at which it was taken.
     wall: (u64, Nanos),
     next_key: u64,
-    /// Which of the service URLs is used.
+    /// Selects the service URL in use, modulo the number of URLs.
     service: usize,
     conns: FxHashMap<ConnKey, Connection>,
     pool: FxHashMap<Address, ConnKey>,
@@ -67,29 +68,30 @@ pub struct Machine<S> {
     calls: FxHashMap<CallKey, Call>,
     watches: FxHashMap<WatchKey, Watch>,
     layouts: FxHashMap<WatchKey, LayoutSession>,
-    /// Producers of scalable topics. Those of their segments are among `producers`.
+    /// The producers of scalable topics. Their per-segment producers are in `producers`.
     scalable: FxHashMap<ProducerKey, Box<ScalableProducer<S>>>,
-    /// The connections on which transaction coordinators have answered, by their numbers.
+    /// The connection on which each transaction coordinator has responded, keyed by coordinator id.
     coordinators: FxHashMap<u64, ConnKey>,
     timers: Timers,
     events: VecDeque<Event<S>>,
-    /// Everything uses one connection, whose broker serves all topics.
+    /// Whether the client uses a single connection, to a broker that serves all topics.
     pub(crate) single_connection: bool,
-    /// With `single_connection`: names the topics' brokers that are not that one. Each of them has one connection too.
+    /// With `single_connection`: returns the broker of a topic that is served elsewhere. Each such
+    /// broker also gets one connection.
     pub(crate) broker_of: Option<BrokerOf>,
-    /// For new consumers.
+    /// Whether new consumers decode batches and decompress payloads lazily.
     pub(crate) unpacks_lazily: bool,
-    /// A broker has refused the credentials since this was last taken.
+    /// Whether a broker has rejected the credentials since the driver last cleared this flag.
     pub(crate) is_refused: bool,
 }
 
 type BrokerOf = Box<dyn Fn(&str) -> Option<String> + Send + Sync>;
 
 impl<S: Ticket> Machine<S> {
-    /// A client that has not done anything yet.
+    /// Creates the state machine of a client without connections.
     ///
     /// # Errors
-    /// If a setting cannot be.
+    /// If a setting is invalid.
     pub fn new(config: MachineConfig) -> Result<Self> {
         config.check()?;
         Ok(Self {
@@ -117,12 +119,13 @@ impl<S: Ticket> Machine<S> {
         })
     }
 
-    /// Sets the wall clock, by which publish times are said: `wall_ms` milliseconds since 1970 are now.
+    /// Sets the wall clock used for publish times: monotonic time `now` corresponds to Unix time
+    /// `wall_ms` in milliseconds.
     pub fn set_wall_clock(&mut self, now: Nanos, wall_ms: u64) {
         self.wall = (wall_ms, now);
     }
 
-    /// The socket of a connection is connected.
+    /// Reports that the socket requested by [`Event::Connect`] is connected.
     pub fn connected(&mut self, now: Nanos, conn: ConnKey) {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return;
@@ -140,7 +143,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Credentials for a connection, as [`Event::Authenticate`] asked for. An error closes it.
+    /// Provides the credentials requested by [`Event::Authenticate`]. An error closes the
+    /// connection.
     pub fn authenticate(&mut self, now: Nanos, conn: ConnKey, auth: Result<AuthData>) {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return;
@@ -154,17 +158,18 @@ impl<S: Ticket> Machine<S> {
         self.tell(conn);
     }
 
-    /// A connection could not be made, or is gone.
+    /// Reports that a connection could not be established or was lost.
     pub fn connection_lost(&mut self, now: Nanos, conn: ConnKey, why: impl Into<String>) {
         self.lose(now, conn, &Error::Connection(why.into()));
     }
 
-    /// As [`connection_lost`](Self::connection_lost), for an error that a retry cannot cure: a first opening fails at once.
+    /// Like [`connection_lost`](Self::connection_lost), for an error that is not retriable.
+    /// Producers and consumers that have never been opened fail immediately.
     pub(crate) fn connection_refused(&mut self, now: Nanos, conn: ConnKey, error: &Error) {
         self.lose(now, conn, error);
     }
 
-    /// Bytes from a connection.
+    /// Processes bytes received on a connection.
     pub fn handle_bytes(&mut self, now: Nanos, conn: ConnKey, bytes: impl Into<Received>) {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return;
@@ -185,7 +190,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// A frame from a connection, for those who cut frames themselves.
+    /// Processes one frame received on a connection, for callers that decode frames themselves.
     pub fn handle_frame(&mut self, now: Nanos, conn: ConnKey, frame: &Frame) {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return;
@@ -203,7 +208,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Time has passed.
+    /// Handles all timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Nanos) {
         while let Some(Reverse((at, _))) = self.timers.peek()
             && *at <= now
@@ -232,7 +237,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) must be called at the latest.
+    /// Returns the time at which [`handle_timeout`](Self::handle_timeout) must next be called.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Nanos> {
         let timer = self.timers.peek().map(|Reverse((at, _))| *at);
@@ -242,12 +247,12 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// What has happened, in order.
+    /// Returns the next pending event.
     pub fn poll_event(&mut self) -> Option<Event<S>> {
         self.events.pop_front()
     }
 
-    /// Something to write, to whichever connection has it.
+    /// Returns bytes to write and their connection, if any connection has output.
     pub fn poll_transmit(&mut self) -> Option<(ConnKey, Bytes)> {
         let conn = self
             .conns
@@ -260,8 +265,9 @@ impl<S: Ticket> Machine<S> {
         out.pop().map(|bytes| (conn, bytes))
     }
 
-    /// Takes what a connection has to write, at least `bytes` bytes if there are as many. Answers whether anything was taken; if not, an
-    /// [`Event::Transmit`] comes when there is something.
+    /// Moves a connection's output into `into`, stopping once at least `bytes` bytes were moved.
+    /// Returns `false` if there was no output. An [`Event::Transmit`] then announces the next
+    /// output.
     pub fn transmit(&mut self, conn: ConnKey, bytes: usize, into: &mut Vec<Bytes>) -> bool {
         let mut taken = 0;
         while taken < bytes {
@@ -281,13 +287,13 @@ impl<S: Ticket> Machine<S> {
         taken > 0
     }
 
-    /// Bytes of output of a connection that nobody has taken yet.
+    /// Returns the number of output bytes of a connection that the driver has not yet taken.
     #[must_use]
     pub fn unsent(&self, conn: ConnKey) -> usize {
         self.conns.get(&conn).map_or(0, |c| c.output.len())
     }
 
-    /// Sends a PONG on every connection that is ready, and counts its broker as heard.
+    /// Sends a PONG on every ready connection, and resets its keep-alive timer.
     pub(crate) fn keep_alive(&mut self, now: Nanos) {
         let mut ready = Vec::new();
         for (conn, connection) in &mut self.conns {
@@ -318,7 +324,8 @@ impl<S: Ticket> Machine<S> {
         commands.chain(consumers).sum()
     }
 
-    /// Closes everything: every send, question and opening ends, with an error, and all connections are closed.
+    /// Closes the client: fails all pending sends, requests and openings, and closes all
+    /// connections.
     pub fn close(&mut self, now: Nanos) {
         let error = Error::Closed("the client");
         self.close_scalable_topics(now, &error);
@@ -351,7 +358,7 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Tells whoever writes that there is something to write, if they do not know.
+    /// Emits [`Event::Transmit`] if the connection has output that has not been announced.
     fn tell(&mut self, conn: ConnKey) {
         if let Some(connection) = self.conns.get_mut(&conn)
             && connection.output.tell()
@@ -360,7 +367,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Closes a connection from this side.
+    /// Closes a connection from the client's side.
     fn disconnect(&mut self, now: Nanos, conn: ConnKey, error: Error) {
         if self.conns.contains_key(&conn) {
             self.is_refused |= matches!(
@@ -373,7 +380,8 @@ impl<S: Ticket> Machine<S> {
             let why = error.to_string();
             self.events.push_back(Event::Disconnect { conn, why });
             let error = match error {
-                // Those who waited for it may try again.
+                // Report a protocol error as a connection error, so that the connection's users
+                // retry.
                 Error::Protocol(why) => Error::Connection(why),
                 error => error,
             };
@@ -422,7 +430,7 @@ impl<S: Ticket> Machine<S> {
             Request::Lookup(owner) => self.way_failed(now, owner, error),
             Request::Open(owner) => {
                 if let (Owner::Producer(producer), true) = (owner, timed_out) {
-                    // The broker may still open it: it shall not stay.
+                    // The broker may still create the producer after the timeout, so close it.
                     self.say_close_producer(now, conn, producer, Request::Ignored);
                 }
                 self.way_failed(now, owner, error);
@@ -446,7 +454,7 @@ impl<S: Ticket> Machine<S> {
     }
 }
 
-/// Sets a timer if it is earlier than the one that is set.
+/// Sets a timer for `due`, unless the owner already has an earlier timer (`armed`).
 fn arm(timers: &mut Timers, armed: &mut Nanos, due: Option<Nanos>, timer: Timer) {
     if let Some(due) = due
         && due < *armed

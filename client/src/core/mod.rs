@@ -1,11 +1,15 @@
-//! The client without IO: bytes and time in, bytes and events out.
+//! The sans-IO core of the client: bytes and time go in, bytes and events come out.
 //!
-//! One [`Machine`] is the whole client. It opens no socket, reads no clock and knows no chance but the seed it was given, so a client can
-//! be run against a broker in one thread, step by step, and every run repeated. What drives it
-//! - carries out [`Event::Connect`] and [`Event::Disconnect`], and answers with [`Machine::connected`] or [`Machine::connection_lost`];
-//! - hands in what a socket received ([`Machine::handle_bytes`]) and writes what [`Machine::poll_transmit`] gives out;
-//! - calls [`Machine::handle_timeout`] when [`Machine::poll_timeout`] says;
-//! - hands [`Machine::poll_event`] on to whom it belongs.
+//! One [`Machine`] is the whole client. It opens no sockets, reads no clock and derives all
+//! randomness from its seed, so it can be run deterministically against a broker in one thread. Its
+//! driver must
+//! - carry out [`Event::Connect`] and [`Event::Disconnect`], and report the result with
+//!   [`Machine::connected`] or [`Machine::connection_lost`];
+//! - pass received bytes to [`Machine::handle_bytes`], and write the bytes from
+//!   [`Machine::poll_transmit`];
+//! - call [`Machine::handle_timeout`] at the time returned by [`Machine::poll_timeout`];
+//! - dispatch the events from [`Machine::poll_event`] to the producers, consumers and callers that
+//!   they concern.
 
 mod backoff;
 mod config;
@@ -28,52 +32,59 @@ pub use machine::{ConsumerWire, Machine};
 pub use producer::{AccessMode, Batching, Refused};
 pub use transaction::{COORDINATOR_TOPIC, TransactionId, TransactionRequest};
 
-/// A point in time, in nanoseconds since whatever the caller counts from; it never goes back.
+/// A monotonic time in nanoseconds since an origin chosen by the caller.
 pub type Nanos = u64;
 
-/// Nanoseconds of a millisecond.
+/// Number of nanoseconds in a millisecond.
 pub const MILLIS: Nanos = 1_000_000;
 
-/// A connection of the machine, never given out twice.
+/// Identifies a connection of a [`Machine`]. Keys are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConnKey(pub u64);
 
-/// A producer of the machine, never given out twice. The same number is its id on the wire.
+/// Identifies a producer of a [`Machine`], and is also its producer id in the protocol. Keys are
+/// never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ProducerKey(pub u64);
 
-/// A consumer of the machine, never given out twice. The same number is its id on the wire.
+/// Identifies a consumer of a [`Machine`], and is also its consumer id in the protocol. Keys are
+/// never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ConsumerKey(pub u64);
 
-/// A question asked of the machine, which ends with one [`Event::Answer`].
+/// Identifies a one-off request, which completes with exactly one [`Event::Answer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct CallKey(pub u64);
 
-/// A watch over the topics of a namespace.
+/// Identifies a watcher of a namespace's topic list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct WatchKey(pub u64);
 
-/// What travels with a send, from [`Machine::send`] to its one terminal event: the reservation, and whom to tell.
+/// A value attached to a send from [`Machine::send`] until its completion, typically the memory
+/// reservation and the caller's notification handle.
 ///
-/// The machine never drops one: it gives each back in exactly one [`Event::Sends`].
+/// The state machine never drops a ticket. It returns each in exactly one [`Event::Sends`].
 pub trait Ticket {
-    /// Nobody waits for this send any more. What is not on the wire is skipped at the next step, and its ticket given back.
+    /// Returns whether the caller no longer waits for this send. If the send has not been written
+    /// yet, it is then skipped and its ticket is returned.
     fn abandoned(&self) -> bool {
         false
     }
 
-    /// The strings of the message, if not all of them are UTF-8: they are sent in the place of those that it has as text.
+    /// Returns the message's raw strings if any is not valid UTF-8. They are sent instead of the
+    /// message's text fields.
     fn strings(&self) -> Option<&vela_proto::Strings> {
         None
     }
 
-    /// Set if the payload is encrypted already. It is then sent as it is, in an entry of its own.
+    /// Returns the encryption parameters if the payload is already encrypted. Such a payload is
+    /// sent unchanged in its own entry.
     fn encryption(&self) -> Option<&crate::Encryption> {
         None
     }
 
-    /// The transaction that the message is sent in. Its topic must have been added to it.
+    /// Returns the transaction that the message is sent in. The topic must already be added to the
+    /// transaction.
     fn transaction(&self) -> Option<TransactionId> {
         None
     }

@@ -1,4 +1,4 @@
-//! Requests that wait for their answers.
+//! Tracks the requests that wait for a response from a broker, and their timeouts.
 
 use std::collections::VecDeque;
 
@@ -7,20 +7,20 @@ use rustc_hash::FxHashMap;
 use super::lookup::Owner;
 use super::{ConnKey, ConsumerKey, Nanos, ProducerKey};
 
-/// Whose request it is, and what for.
+/// The purpose and the owner of a pending request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Request {
-    /// LOOKUP.
+    /// A topic lookup.
     Lookup(Owner),
-    /// What opens a producer or watch, or asks a question.
+    /// A command that opens a producer or watcher, or a one-off request.
     Open(Owner),
-    /// CLOSE_PRODUCER, for good.
+    /// A CLOSE_PRODUCER that closes the producer permanently.
     CloseProducer(ProducerKey),
-    /// CLOSE_PRODUCER, to be opened again.
+    /// A CLOSE_PRODUCER after which the producer is reopened.
     ReopenProducer(ProducerKey),
-    /// Whatever a consumer asks.
+    /// Any request of a consumer.
     Consumer(ConsumerKey),
-    /// An answer of interest to nobody.
+    /// A request whose response is ignored.
     Ignored,
 }
 
@@ -28,11 +28,11 @@ pub(crate) enum Request {
 struct Waiting {
     request: Request,
     conn: ConnKey,
-    /// 0: as long as it takes.
+    /// The time at which the request times out; 0 means never.
     deadline: Nanos,
 }
 
-/// All unanswered requests of the client. All have the same time, so the oldest is due first.
+/// All pending requests of the client. They share one timeout, so the oldest request expires first.
 #[derive(Debug)]
 pub(crate) struct Requests {
     timeout: Nanos,
@@ -51,7 +51,7 @@ impl Requests {
         }
     }
 
-    /// A new request id.
+    /// Registers a request and returns its new request id.
     pub(crate) fn add(&mut self, now: Nanos, conn: ConnKey, request: Request) -> u64 {
         let (id, deadline) = (self.next, now.saturating_add(self.timeout));
         self.next += 1;
@@ -67,7 +67,7 @@ impl Requests {
         id
     }
 
-    /// An answer has come.
+    /// Removes and returns the request that a response on `conn` refers to.
     pub(crate) fn take(&mut self, conn: ConnKey, id: u64) -> Option<Request> {
         if self.waiting.get(&id)?.conn != conn {
             return None;
@@ -77,7 +77,8 @@ impl Requests {
         taken
     }
 
-    /// The answer is that another one will come, whenever.
+    /// Registers a request again without a timeout, after an interim response announced that a
+    /// final one will follow.
     pub(crate) fn keep(&mut self, conn: ConnKey, id: u64, request: Request) {
         let deadline = 0;
         self.waiting.insert(
@@ -90,12 +91,12 @@ impl Requests {
         );
     }
 
-    /// Forgets the requests for which `which` is true.
+    /// Removes the requests for which `which` returns `true`.
     pub(crate) fn forget(&mut self, which: impl Fn(Request) -> bool) {
         self.waiting.retain(|_, waiting| !which(waiting.request));
     }
 
-    /// Takes what was asked on a connection that is gone, in the order it was asked.
+    /// Removes and returns the requests of a lost connection, in the order in which they were sent.
     pub(crate) fn lost(&mut self, conn: ConnKey) -> Vec<(u64, Request)> {
         let mut lost: Vec<_> = self
             .waiting
@@ -107,7 +108,7 @@ impl Requests {
         lost
     }
 
-    /// Takes a request whose time is over.
+    /// Removes and returns the next request that has timed out.
     pub(crate) fn overdue(&mut self, now: Nanos) -> Option<(u64, ConnKey, Request)> {
         while let Some(&(deadline, id)) = self.order.front()
             && deadline <= now
@@ -129,7 +130,7 @@ impl Requests {
         self.order.front().map(|&(deadline, _)| deadline)
     }
 
-    /// Drops what was answered from the front, so that `order` stays as short as what is asked.
+    /// Drops completed requests from the front of `order`, so that the queue does not keep growing.
     fn trim(&mut self) {
         while let Some(&(deadline, id)) = self.order.front()
             && self

@@ -1,4 +1,4 @@
-//! The id of a transaction, and what its coordinator is asked.
+//! Transaction ids and the requests to transaction coordinators.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,15 +9,17 @@ use vela_proto::{self as proto, BaseCommand, TxnAction};
 use super::connection::base;
 use crate::error::Error;
 
-/// The partitioned topic by which coordinators are found. Coordinator k is at the broker of partition k.
+/// The partitioned topic used to locate transaction coordinators. Coordinator k runs on the broker
+/// that owns partition k.
 pub const COORDINATOR_TOPIC: &str = "persistent://pulsar/system/transaction_coordinator_assign";
 
-/// Names a transaction in its cluster. As text it is `(3,17)`, as in Pulsar's logs and its Java client.
+/// Identifies a transaction within its cluster. Its text form is `(3,17)`, as in Pulsar's logs and
+/// Java client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct TransactionId {
-    /// The number of its coordinator: the most significant bits.
+    /// The id of the transaction's coordinator (the most significant bits).
     pub coordinator: u64,
-    /// Its number there: the least significant bits.
+    /// The transaction's sequence number at its coordinator (the least significant bits).
     pub number: u64,
 }
 
@@ -47,7 +49,8 @@ impl FromStr for TransactionId {
     }
 }
 
-/// What a coordinator is asked. It answers [`Answer::Transaction`](super::Answer::Transaction).
+/// A request to a transaction coordinator. Its result is an
+/// [`Answer::Transaction`](super::Answer::Transaction).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TransactionRequest {
@@ -58,13 +61,14 @@ pub enum TransactionRequest {
         /// Milliseconds after which the transaction is aborted.
         timeout_ms: u64,
     },
-    /// Must be answered before the first send to a topic, and before the first acknowledgement on a subscription.
+    /// Adds a topic or subscription to a transaction. It must succeed before the first send to that
+    /// topic or the first acknowledgment on that subscription.
     Add {
-        /// The transaction.
+        /// The transaction to add to.
         id: TransactionId,
         /// The full name of the topic or partition.
         topic: String,
-        /// The subscription, or none for sends.
+        /// The subscription for acknowledgments, or `None` to add the topic for sends.
         subscription: Option<String>,
     },
     /// Commits a transaction.

@@ -1,4 +1,5 @@
-//! One pass over what a subscription has not acknowledged in one partition.
+//! Reads once through a subscription's unacknowledged messages in one partition of a dead-letter
+//! topic.
 
 use std::time::Duration;
 
@@ -11,25 +12,27 @@ use crate::{
     Result, TopicName,
 };
 
-/// The protocol does not tell whether the last entry was acknowledged out of order. Then a pass ends after this much silence,
-/// an answer of the broker, and as much silence again.
+/// How long to wait for a message that may not exist. The protocol does not reveal whether the last
+/// entry was acknowledged out of order. In that case a pass ends after two such waits, each
+/// followed by a check with the broker.
 const SILENCE: Duration = Duration::from_secs(2);
-/// Likewise for a letter that is known to be there, but then the pass fails.
+/// How long to wait for a dead letter that is known to exist. After two such waits, the pass fails.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub(super) struct Backlog {
     consumer: Consumer<Bytes>,
     partition: i32,
-    /// The last message of the pass. Without a batch index it names its whole entry.
+    /// The last message of the pass. Without a batch index, it refers to the whole entry.
     end: MessageId,
-    /// An earlier pass has seen `end`.
+    /// Whether an earlier pass has seen the message `end`, so that it is known to exist.
     is_end_certain: bool,
     taken: MessageId,
     has_ended: bool,
 }
 
 impl Backlog {
-    /// The consumer is exclusive, so letters come in order, and two replays cannot send the same ones.
+    /// Subscribes exclusively, so that dead letters arrive in order and two replays cannot send the
+    /// same messages.
     pub(super) async fn open(
         client: &Client,
         selection: &Selection,
@@ -58,7 +61,7 @@ impl Backlog {
         Ok(backlog)
     }
 
-    /// The mark-delete position and the last entry.
+    /// Returns the subscription's mark-delete position and the partition's last entry.
     async fn positions(&self) -> Result<(MessageId, MessageId)> {
         let part = self.consumer.core.parts.of(&self.end, None)?;
         let asked =
@@ -77,7 +80,7 @@ impl Backlog {
         self.end
     }
 
-    /// Ends the pass at a letter that an earlier pass has seen.
+    /// Makes the pass end at a dead letter that an earlier pass has seen.
     pub(super) fn expect_through(&mut self, last: MessageId) {
         (self.end, self.is_end_certain) = (last, true);
     }
@@ -88,7 +91,7 @@ impl Backlog {
                 break;
             };
             let id = letter.id.in_partition(self.partition);
-            // A reconnect delivers again what is not acknowledged.
+            // Skip duplicates, because a reconnect redelivers all unacknowledged messages.
             if id <= self.taken {
                 continue;
             }
@@ -111,7 +114,8 @@ impl Backlog {
             if let Ok(letter) = tokio::time::timeout(wait, self.consumer.receive()).await {
                 return Ok(Some(letter?.raw().clone()));
             }
-            // The rest has expired, or was not for consumers.
+            // The cursor has passed the end, so the remaining entries have expired or are not
+            // deliverable to consumers.
             if self.is_acknowledged_through(self.end).await? {
                 return Ok(None);
             }

@@ -1,8 +1,10 @@
-//! Sends dead letters back to the topics that they came from.
+//! Republishes dead letters to the topics that they came from.
 //!
-//! The dead letters are the backlog of one subscription of a dead-letter topic. A [`Plan`] reads them and tells where they
-//! would go. A [`Replay`] then publishes each, and acknowledges it after its receipt: an interruption can repeat a letter, but
-//! loses none. Letters that arrive after the plan was begun stay, so a replay ends even if all fail again.
+//! The dead letters are the backlog of one subscription of a dead-letter topic. A [`Plan`] reads
+//! them and reports where they would go. A [`Replay`] then publishes each and acknowledges it after
+//! its receipt, so an interruption can duplicate a message but never lose one. Dead letters that
+//! arrive after planning began are left alone, so a replay terminates even if all messages fail
+//! again.
 
 mod backlog;
 mod outlets;
@@ -19,7 +21,7 @@ use backlog::Backlog;
 use outlets::Outlets;
 use plan::Extent;
 
-/// Carries out a [`Plan`], one window of letters at a time.
+/// Executes a [`Plan`], one group (window) of dead letters at a time.
 pub struct Replay {
     plan: Plan,
     outlets: Outlets,
@@ -30,7 +32,7 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Nothing is sent before the first [`step`](Self::step).
+    /// Creates a replay of `plan`. Nothing is sent before the first [`step`](Self::step).
     #[must_use]
     pub fn new(plan: Plan) -> Self {
         Self {
@@ -42,10 +44,11 @@ impl Replay {
         }
     }
 
-    /// Replays up to a window of letters. `false` when the plan is done.
+    /// Replays up to one window of dead letters. Returns `false` when the plan is complete.
     ///
     /// # Errors
-    /// If letters cannot be read, stored or acknowledged. Those without a receipt stay in the subscription.
+    /// If messages cannot be read, published or acknowledged. Messages without a receipt stay in
+    /// the subscription.
     pub async fn step(&mut self) -> Result<bool> {
         let (extent, mut backlog) = match self.current.take() {
             Some(current) => current,
@@ -66,7 +69,8 @@ impl Replay {
             self.current = Some((extent, backlog));
             return Ok(true);
         }
-        // The plan may have taken a slow broker's silence for the end.
+        // Planning may have mistaken a slow broker for the end of the backlog, so check whether
+        // messages remain.
         if self.plan.selection.ids.is_empty() && self.left().is_empty() {
             self.has_more |= !backlog.is_acknowledged_through(extent.end).await?;
         }
@@ -74,7 +78,7 @@ impl Replay {
         Ok(true)
     }
 
-    /// `false` at the end of the partition.
+    /// Publishes up to one window of dead letters. Returns `false` at the end of the partition.
     async fn send(
         &mut self,
         backlog: &mut Backlog,
@@ -95,7 +99,8 @@ impl Replay {
         Ok(true)
     }
 
-    /// Acknowledges the letters that were stored, even if others were not.
+    /// Awaits the receipts and acknowledges the dead letters that were stored, even if others
+    /// failed.
     async fn settle(
         &mut self,
         backlog: &Backlog,
@@ -109,7 +114,8 @@ impl Replay {
         outcome.and(backlog.acknowledge(stored).await)
     }
 
-    /// Ends the replay, whether it is done or not. Unlike after a drop, the subscription is free when this returns.
+    /// Ends the replay, whether or not it is complete. Unlike dropping it, this waits until the
+    /// subscription has no consumer.
     ///
     /// # Errors
     /// If the consumer or a producer has failed.
@@ -120,19 +126,20 @@ impl Replay {
         self.outlets.close().await
     }
 
-    /// The letters that their topics have stored.
+    /// Returns the number of dead letters that were republished successfully.
     #[must_use]
     pub fn replayed(&self) -> u64 {
         self.replayed
     }
 
-    /// How many chosen letters were not sent, by reason.
+    /// Returns the number of selected dead letters that were not sent, grouped by reason.
     #[must_use]
     pub fn left(&self) -> &BTreeMap<String, u64> {
         self.plan.left()
     }
 
-    /// Whether the plan may have ended before the backlog did, so that another replay is needed.
+    /// Returns whether the plan may not have covered the whole backlog, so that another replay is
+    /// needed.
     #[must_use]
     pub fn has_more(&self) -> bool {
         self.has_more

@@ -1,4 +1,4 @@
-//! The producers of a replay.
+//! The producers with which a replay republishes dead letters.
 
 use std::collections::HashMap;
 
@@ -15,8 +15,9 @@ use crate::{
     Client, Encryption, Error, Producer, ReceivedMessage, Result, SchemaInfo, SendFuture, TopicName,
 };
 
-/// What clients add on the way to a retry or dead-letter topic. With these, a message that fails again would get no
-/// retries, and would name its former id.
+/// The properties that clients add when moving a message to a retry or dead-letter topic. They are
+/// removed on replay. Otherwise a message that fails again would get no retries and would carry its
+/// former id.
 const MARKS: [&str; 7] = [
     REAL_TOPIC,
     REAL_SUBSCRIPTION,
@@ -27,21 +28,24 @@ const MARKS: [&str; 7] = [
     "RETRY_TOPIC",
 ];
 
-/// Bytes of the schemas that open producers keep. Beyond them all are closed before another is opened.
+/// Maximum total size in bytes of the schemas held by open producers. Beyond it, all producers are
+/// closed before another is opened.
 const SCHEMA_BYTES_MAX: usize = 1 << 20;
 
-/// One producer for each target, so that its letters stay in order. A letter of another schema replaces it.
+/// One producer per target topic, which keeps that topic's messages in order. A message with
+/// another schema replaces the producer.
 pub(super) struct Outlets {
     client: Client,
     open: HashMap<TopicName, Outlet>,
-    /// Of the producers that were opened since all were closed.
+    /// Total schema size of the producers opened since all producers were last closed.
     schema_bytes: usize,
 }
 
 struct Outlet {
-    /// The version of its schema in the dead-letter topic.
+    /// The producer's schema version, as numbered in the dead-letter topic.
     version: Option<Bytes>,
-    /// A refusal is kept, so that it is not awaited for each letter.
+    /// The producer, or the cached error from opening it, so that opening is not retried for each
+    /// message.
     producer: Result<Producer<Bytes>>,
 }
 
@@ -55,7 +59,7 @@ impl Outlets {
         }
     }
 
-    /// Waits for what was sent, and closes the producers.
+    /// Waits for the pending sends and closes the producers.
     pub(super) async fn close(&mut self) -> Result<()> {
         self.schema_bytes = 0;
         let mut outcome = Ok(());
@@ -114,12 +118,12 @@ impl Outlets {
         }
         self.schema_bytes += schema.0.as_ref().map_or(0, bytes_of);
         let builder = self.client.producer(target.as_str()).schema(schema);
-        // A batch would be redelivered and given up as a whole.
+        // Disable batching, because a batch would be redelivered and dead-lettered as a whole.
         builder.batching(false).chunking(true).build().await
     }
 
-    /// A consumer without a schema, such as a WebSocket, leaves dead letters without one. Their schema is known only if the
-    /// topic never had a second.
+    /// Returns the topic's schema if it has only ever had one version. This is the only way to
+    /// infer the schema of dead letters from a schemaless consumer, such as a WebSocket client.
     async fn only_schema_of(&self, topic: &TopicName) -> Result<Encoded> {
         match self.client.schema(topic.as_str(), None).await {
             Ok((info, version)) => {

@@ -1,4 +1,4 @@
-//! The first pass of a replay, which only reads.
+//! The read-only first pass of a replay, which determines where the dead letters would go.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -8,38 +8,42 @@ use super::Selection;
 use super::backlog::Backlog;
 use crate::{Client, Error, MessageId, ReceivedMessage, Result, TopicName};
 
-/// Topics and partitions that one replay sends to. The letters of further ones stay.
+/// Maximum number of target topics and partitions in one replay. Dead letters for further targets
+/// are not replayed.
 const TARGETS_MAX: usize = 1024;
-/// Different reasons that are kept for letters that stay. Further ones are counted together.
+/// Maximum number of distinct reasons recorded for skipped dead letters. Further reasons are
+/// counted together.
 const REASONS_MAX: usize = 100;
-/// Characters of such a reason, which may quote a letter. The rest is cut off.
+/// Maximum length in characters of a reason for skipping, which may quote message data. Longer
+/// reasons are truncated.
 const REASON_LEN: usize = 500;
 
-/// How far a partition of the dead-letter topic is replayed.
+/// The range of one partition of the dead-letter topic that is replayed.
 pub(super) struct Extent {
     pub(super) partition: TopicName,
     pub(super) last_chosen: MessageId,
-    /// Its last entry when the plan was made.
+    /// The partition's last entry at the time of planning.
     pub(super) end: MessageId,
 }
 
-/// Where the selected dead letters would go.
+/// A summary of where the selected dead letters would be republished.
 pub struct Plan {
     pub(super) client: Client,
     pub(super) selection: Selection,
     pub(super) extents: VecDeque<Extent>,
     targets: BTreeMap<TopicName, u64>,
     left: BTreeMap<String, u64>,
-    /// The chosen ids that were not read yet.
+    /// The explicitly selected message ids that have not been read yet.
     unseen: BTreeSet<MessageId>,
     letters: u64,
 }
 
 impl Plan {
-    /// Reads the letters. It publishes none and acknowledges none.
+    /// Reads the selected dead letters without publishing or acknowledging any.
     ///
     /// # Errors
-    /// If the dead-letter topic does not exist or cannot be read, or the subscription has a consumer.
+    /// If the dead-letter topic does not exist or cannot be read, or the subscription has a
+    /// consumer.
     pub async fn read(client: &Client, selection: Selection) -> Result<Self> {
         let topic = selection.topic.clone();
         let mut plan = Self {
@@ -94,7 +98,7 @@ impl Plan {
         backlog.close().await
     }
 
-    /// Counts a letter, and tells whether it can go.
+    /// Adds a dead letter to the plan's counts, and returns whether it can be replayed.
     async fn add(&mut self, letter: &ReceivedMessage) -> Result<bool> {
         let reason = match self.selection.target_of(letter) {
             Err(reason) => reason.to_owned(),
@@ -111,7 +115,8 @@ impl Plan {
         Ok(false)
     }
 
-    /// A producer would create a missing topic, where nobody would get the letters.
+    /// Returns the reason why `target` cannot be used, if any. A missing topic is rejected, because
+    /// a producer would create it without any subscription to receive the messages.
     async fn objection_to(&self, target: &TopicName) -> Result<Option<String>> {
         if self.targets.contains_key(target) {
             return Ok(None);
@@ -131,19 +136,21 @@ impl Plan {
         }
     }
 
-    /// How many letters go to each topic or partition. Every subscription of it gets them.
+    /// Returns the number of dead letters for each target topic or partition. Every subscription of
+    /// a target receives them.
     #[must_use]
     pub fn targets(&self) -> &BTreeMap<TopicName, u64> {
         &self.targets
     }
 
-    /// How many chosen letters cannot be sent, by reason.
+    /// Returns the number of selected dead letters that cannot be sent, grouped by reason.
     #[must_use]
     pub fn left(&self) -> &BTreeMap<String, u64> {
         &self.left
     }
 
-    /// Leaves the letters for one of the [`targets`](Self::targets) where they are.
+    /// Removes one of the [`targets`](Self::targets) from the plan, leaving its messages in the
+    /// dead-letter topic.
     pub fn exclude(&mut self, target: &TopicName, reason: &str) {
         if let Some(letters) = self.targets.remove(target) {
             self.leave(format!("{target}: {reason}"), letters);
@@ -158,7 +165,7 @@ impl Plan {
         *self.left.entry(reason).or_default() += letters;
     }
 
-    /// Where a letter goes, if it is part of the plan.
+    /// Returns a dead letter's target topic, if the message is part of the plan.
     pub(super) fn target_of(&self, letter: &ReceivedMessage) -> Option<TopicName> {
         let target = self.selection.target_of(letter).ok()?;
         (self.selection.includes(letter.id) && self.targets.contains_key(&target)).then_some(target)

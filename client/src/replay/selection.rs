@@ -1,11 +1,11 @@
-//! Which dead letters are replayed, and where each goes.
+//! Selects the dead letters to replay, and determines their target topics.
 
 use std::collections::BTreeSet;
 
 use crate::core::consumer::REAL_TOPIC;
 use crate::{MessageId, ReceivedMessage, Result, TopicName};
 
-/// Letters that are read ahead, and letters without a receipt, unless the caller sets another number.
+/// Default number of dead letters that are prefetched, and that may be sent without a receipt.
 const WINDOW: u32 = 100;
 
 /// The dead letters to replay.
@@ -20,7 +20,8 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// The backlog of a subscription of a dead-letter topic. A missing subscription is created at the oldest message.
+    /// Selects the backlog of a subscription of a dead-letter topic. A missing subscription is
+    /// created at the earliest message.
     ///
     /// # Errors
     /// If the topic's name is not valid.
@@ -35,8 +36,9 @@ impl Selection {
         })
     }
 
-    /// Only these messages of the dead-letter topic; all if there are none. An id without a batch index names its whole
-    /// entry. The ids of a partitioned topic need their partition.
+    /// Restricts the selection to the given messages of the dead-letter topic. An empty list
+    /// selects all. An id without a batch index selects its whole entry. For a partitioned topic,
+    /// the ids must include their partition.
     #[must_use]
     pub fn only(mut self, ids: impl IntoIterator<Item = MessageId>) -> Self {
         let own = self.topic.partition_index().map(u32::cast_signed);
@@ -48,21 +50,22 @@ impl Selection {
         self
     }
 
-    /// At most this many letters, not counting those that have nowhere to go.
+    /// Limits the number of dead letters to replay, not counting those without a valid target.
     #[must_use]
     pub fn limit(mut self, letters: u64) -> Self {
         self.limit = letters;
         self
     }
 
-    /// How many letters are read ahead, and how many are sent before their receipts are awaited. 100 if not set.
+    /// Sets how many dead letters are prefetched, and how many are sent before their receipts are
+    /// awaited. Default: 100.
     #[must_use]
     pub fn window(mut self, letters: u32) -> Self {
         self.window = letters.max(1);
         self
     }
 
-    /// Sends all letters to this topic, whatever their `REAL_TOPIC` says.
+    /// Sends all dead letters to `topic`, ignoring their `REAL_TOPIC` property.
     #[must_use]
     pub fn to(mut self, topic: TopicName) -> Self {
         self.to = Some(topic);
@@ -73,7 +76,7 @@ impl Selection {
         self.ids.is_empty() || self.ids.contains(&id) || self.ids.contains(&id.whole_entry())
     }
 
-    /// Where a letter goes, or why it cannot go.
+    /// Returns a dead letter's target topic, or the reason why it cannot be replayed.
     pub(super) fn target_of(&self, letter: &ReceivedMessage) -> Result<TopicName, &'static str> {
         let origin = || TopicName::of_source(letter.property(REAL_TOPIC)?).ok();
         match self.to.clone().or_else(origin) {

@@ -1,5 +1,5 @@
-//! Apache Avro: one datum without a header per message. A value is read with the definition of its writer, which the broker
-//! keeps by version, and resolved to the reader's.
+//! The Apache Avro schema, with one headerless datum per message. A value is read with the writer's
+//! schema, which the broker stores by version, and resolved to the reader's schema.
 
 use super::{Schema, SchemaInfo, SchemaType, value_of};
 use crate::{Error, ReceivedMessage, Result};
@@ -16,7 +16,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// `AVRO`: values of a type that serde writes and reads.
+/// The `AVRO` schema, for any type that serde can serialize and deserialize.
 pub struct Avro<T> {
     info: SchemaInfo,
     reader: Definition,
@@ -24,20 +24,22 @@ pub struct Avro<T> {
     values: PhantomData<fn() -> T>,
 }
 
-/// What wrote the versions seen so far; a topic has at most a thousand or so.
+/// A cache of the writer schemas seen so far, by topic and version. A topic has at most about a
+/// thousand versions.
 #[derive(Default)]
 struct Writers {
     by_topic: HashMap<Box<str>, Versions>,
-    /// Topics with the same definition share it.
+    /// The parsed schemas keyed by their text, so that topics with the same definition share one.
     by_text: HashMap<Box<str>, Arc<Definition>>,
 }
 
 type Versions = HashMap<Box<[u8]>, Arc<Definition>>;
 
-/// Versions that were learnt without a topic hold for all.
+/// The cache key for schema versions registered without a topic, which apply to all topics.
 const ANY_TOPIC: &str = "";
 
-/// The partitions of a topic share its versions.
+/// Strips the partition or segment suffix from a topic name, because all partitions share their
+/// topic's schema versions.
 fn without_partition(topic: &str) -> &str {
     // Segments share their schemas too.
     if topic.starts_with(crate::topic::SEGMENT) {
@@ -49,7 +51,7 @@ fn without_partition(topic: &str) -> &str {
     }
 }
 
-/// The name and the bytes of a type's derived definition.
+/// Returns the name and the JSON text of the Avro schema derived from `T`.
 pub(super) fn definition_of<T: AvroSchema>() -> (String, Vec<u8>) {
     let definition = T::get_schema();
     let data = serde_json::to_vec(&definition).unwrap_or_default();
@@ -62,7 +64,8 @@ fn name_of(definition: &Definition) -> String {
         .map_or_else(|| "AVRO".to_owned(), |name| name.name.clone())
 }
 
-/// Reads a definition. Its names are looked at first, for the parser panics over those that Avro does not allow.
+/// Parses an Avro schema. Its names are validated first, because the Avro parser panics on invalid
+/// names.
 fn parse(text: &str) -> std::result::Result<Definition, apache_avro::Error> {
     if let Ok(definition) = serde_json::from_str(text) {
         check_names(&definition, false)?;
@@ -70,7 +73,8 @@ fn parse(text: &str) -> std::result::Result<Definition, apache_avro::Error> {
     Definition::parse_str(text)
 }
 
-/// Checks the names of types in a definition, or in a `field` of one, whose own name the parser refuses by itself.
+/// Validates the type names in a schema definition, or in a record field if `field` is set. The
+/// parser itself rejects an invalid field name.
 fn check_names(definition: &Value, field: bool) -> std::result::Result<(), apache_avro::Error> {
     let object = match definition {
         Value::Object(object) => object,
@@ -107,10 +111,10 @@ fn fault(what: &str, error: &apache_avro::Error) -> Error {
 }
 
 impl<T> Avro<T> {
-    /// With this definition, in JSON.
+    /// Creates the schema from a definition in JSON.
     ///
     /// # Errors
-    /// [`Error::Schema`] if it is not an Avro schema.
+    /// [`Error::Schema`] if the definition is not a valid Avro schema.
     pub fn with_definition(definition: &str) -> Result<Self> {
         let reader = parse(definition).map_err(|error| fault("not an Avro schema", &error))?;
         Ok(Self::of(reader, definition.as_bytes().to_vec()))
@@ -150,7 +154,7 @@ impl<T: DeserializeOwned> Avro<T> {
 }
 
 impl<T: AvroSchema> Avro<T> {
-    /// With the definition derived from the type (`#[derive(AvroSchema)]`).
+    /// Creates the schema from the definition derived for `T` (`#[derive(AvroSchema)]`).
     #[must_use]
     pub fn new() -> Self {
         Self::of(T::get_schema(), definition_of::<T>().1)

@@ -1,4 +1,5 @@
-//! JSON: values by serde, the definition a record of Avro, as all Pulsar clients have it.
+//! The JSON schema. Values are serialized with serde, and the definition is an Avro record schema,
+//! as in all Pulsar clients.
 
 use super::{Schema, SchemaInfo, SchemaType};
 use crate::{Error, Result};
@@ -8,17 +9,19 @@ use serde::de::DeserializeOwned;
 use std::fmt;
 use std::marker::PhantomData;
 
-/// `JSON`: values of a type that serde writes and reads.
+/// The `JSON` schema, for any type that serde can serialize and deserialize.
 pub struct Json<T> {
     info: SchemaInfo,
     values: PhantomData<fn() -> T>,
 }
 
 impl<T> Json<T> {
-    /// With this definition: an Avro schema in JSON, as other clients derive it from their types.
+    /// Creates the schema from a definition: an Avro schema in JSON, as other clients derive it
+    /// from their types.
     ///
     /// # Errors
-    /// [`Error::Schema`] if the definition is not JSON. Whether it is a schema, the broker says.
+    /// [`Error::Schema`] if the definition is not JSON. The broker checks whether it is a valid
+    /// schema.
     pub fn with_definition(definition: &str) -> Result<Self> {
         Ok(Self {
             info: SchemaInfo::defined(SchemaType::Json, definition, "JSON")?,
@@ -29,7 +32,7 @@ impl<T> Json<T> {
 
 #[cfg(feature = "avro")]
 impl<T: super::AvroSchema> Json<T> {
-    /// With the definition derived from the type (`#[derive(AvroSchema)]`).
+    /// Creates the schema from the definition derived for `T` (`#[derive(AvroSchema)]`).
     #[must_use]
     pub fn new() -> Self {
         let (name, data) = super::avro::definition_of::<T>();

@@ -1,21 +1,22 @@
-//! Pairs: both in the payload, or the key as the message's key.
+//! The key-value schema. Key and value are either both in the payload, or the key is stored as the
+//! message key.
 
 use super::{Schema, SchemaInfo, SchemaType};
 use crate::message::{MessageKey, OutgoingMessage, ReceivedMessage, key_bytes_of};
 use crate::{Error, Result};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Where the key of a pair goes.
+/// Where a key-value schema stores the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum KeyValueEncoding {
-    /// In the payload, in front of the value.
+    /// In the payload, before the value.
     #[default]
     Inline,
-    /// Into the key of the message.
+    /// In the message's key.
     Separated,
 }
 
-/// `KEY_VALUE`: a pair of two schemas' values.
+/// The `KEY_VALUE` schema, whose values are pairs of a key and a value with separate schemas.
 #[derive(Debug, Clone, Default)]
 pub struct KeyValue<K, V> {
     key: K,
@@ -24,7 +25,7 @@ pub struct KeyValue<K, V> {
 }
 
 impl<K: Schema, V: Schema> KeyValue<K, V> {
-    /// A pair, both in the payload.
+    /// Creates a schema that stores both key and value in the payload.
     #[must_use]
     pub fn inline(key: K, value: V) -> Self {
         let encoding = KeyValueEncoding::Inline;
@@ -35,7 +36,7 @@ impl<K: Schema, V: Schema> KeyValue<K, V> {
         }
     }
 
-    /// A pair, the key as the message's key.
+    /// Creates a schema that stores the key as the message's key and the value in the payload.
     #[must_use]
     pub fn separated(key: K, value: V) -> Self {
         let encoding = KeyValueEncoding::Separated;
@@ -138,7 +139,7 @@ fn put(to: &mut BytesMut, part: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// A length in four bytes and as many bytes; -1, nothing, is taken as empty.
+/// Reads a four-byte length and that many bytes. A length of -1 (null) gives an empty slice.
 fn take(rest: &mut Bytes) -> Result<Bytes> {
     let short = || Error::Schema("a pair that ends before its parts do".to_owned());
     let length = rest.try_get_i32().map_err(|_| short())?;
@@ -149,7 +150,7 @@ fn take(rest: &mut Bytes) -> Result<Bytes> {
     Ok(rest.split_to(length))
 }
 
-/// The names by which properties call the kinds.
+/// Returns the name of a schema type as used in the properties of a key-value schema.
 fn type_name(kind: SchemaType) -> &'static str {
     match kind {
         SchemaType::None => "BYTES",

@@ -1,7 +1,8 @@
-//! How values become bytes, and what the broker is told about it.
+//! Schemas, which convert between values and payloads and describe the values to the broker.
 //!
-//! A [`Schema`] encodes and decodes, and its [`SchemaInfo`] goes with PRODUCER and SUBSCRIBE, so that the broker refuses who does not
-//! understand the topic's values. Encodings and definitions are those of all Pulsar clients.
+//! A [`Schema`] encodes and decodes values. Its [`SchemaInfo`] is sent with PRODUCER and SUBSCRIBE,
+//! so that the broker can reject incompatible clients. The encodings and definitions are the same
+//! as in the official Pulsar clients.
 
 #[cfg(feature = "avro")]
 mod avro;
@@ -26,21 +27,21 @@ pub use vela_proto::schema::Type as SchemaType;
 use crate::message::{OutgoingMessage, ReceivedMessage};
 use crate::{Error, Result};
 
-/// What the broker is told of a schema.
+/// The description of a schema that is sent to the broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SchemaInfo {
-    /// Its name; brokers only show it.
+    /// The schema's name, which brokers only display.
     pub name: String,
-    /// Which kind of schema it is.
+    /// The schema type.
     pub kind: SchemaType,
-    /// Its definition, for kinds that have one.
+    /// The schema's definition, for types that have one.
     pub data: bytes::Bytes,
-    /// Names and values, in order.
+    /// The schema's properties as ordered (name, value) pairs.
     pub properties: Vec<(String, String)>,
 }
 
 impl SchemaInfo {
-    /// A schema without definition.
+    /// Creates the description of a schema that has no definition.
     #[must_use]
     pub fn plain(name: &str, kind: SchemaType) -> Self {
         Self {
@@ -51,10 +52,12 @@ impl SchemaInfo {
         }
     }
 
-    /// A schema whose definition is one of Avro in JSON. Its name is the definition's, else `unnamed`.
+    /// Creates the description of a schema with an Avro definition in JSON. The name is taken from
+    /// the definition, or else is `unnamed`.
     ///
     /// # Errors
-    /// [`Error::Schema`] if the definition is not JSON. Whether it is a schema, the broker says.
+    /// [`Error::Schema`] if the definition is not JSON. The broker checks whether it is a valid
+    /// schema.
     fn defined(kind: SchemaType, definition: &str, unnamed: &str) -> Result<Self> {
         let parsed: serde_json::Value = serde_json::from_str(definition)
             .map_err(|error| Error::Schema(format!("the definition is not JSON: {error}")))?;
@@ -65,7 +68,7 @@ impl SchemaInfo {
         })
     }
 
-    /// As commands carry it.
+    /// Converts the description to the protocol's `Schema` message.
     #[must_use]
     pub fn to_proto(&self) -> vela_proto::Schema {
         vela_proto::Schema {
@@ -83,7 +86,8 @@ impl SchemaInfo {
         }
     }
 
-    /// From what a command carries. A kind this client does not know is [`SchemaType::None`].
+    /// Creates a description from the protocol's `Schema` message. An unknown type becomes
+    /// [`SchemaType::None`].
     #[must_use]
     pub fn from_proto(schema: &vela_proto::Schema) -> Self {
         Self {
@@ -104,22 +108,25 @@ pub trait Schema: Send + Sync + 'static {
     /// The type of the values.
     type Value;
 
-    /// What the broker is told; `None`: nothing, the values are plain bytes to it.
+    /// Returns the description sent to the broker, or `None` if the broker should treat the values
+    /// as plain bytes.
     fn info(&self) -> Option<SchemaInfo>;
 
-    /// The bytes of a value.
+    /// Encodes a value.
     ///
     /// # Errors
-    /// [`Error::Schema`] if it cannot be encoded.
+    /// [`Error::Schema`] if the value cannot be encoded.
     fn encode(&self, value: &Self::Value) -> Result<bytes::Bytes>;
 
-    /// The value of these bytes. `version` is the one its writer used, as the broker numbers them.
+    /// Decodes a payload. `version` is the broker's version number of the schema that the writer
+    /// used.
     ///
     /// # Errors
-    /// [`Error::Schema`] if they are not a value of the schema.
+    /// [`Error::Schema`] if the payload is not a valid value of the schema.
     fn decode(&self, payload: &bytes::Bytes, version: Option<&[u8]>) -> Result<Self::Value>;
 
-    /// Encodes a value into a message; a schema that keeps a part of its values elsewhere does so here.
+    /// Encodes a value into a message. A schema that stores part of a value outside the payload
+    /// overrides this method.
     ///
     /// # Errors
     /// As [`Schema::encode`].
@@ -139,26 +146,27 @@ pub trait Schema: Send + Sync + 'static {
         )
     }
 
-    /// Whether values can only be decoded with the definition their writer used: then [`Schema::learn`] is called with
-    /// it before a message of that version is handed out.
+    /// Returns whether decoding needs the writer's definition for `version`. If so, the consumer
+    /// fetches it and calls [`Schema::learn`] before delivering a message of that version.
     fn wants_version(&self, _version: &[u8]) -> bool {
         false
     }
 
-    /// The definition of a version, as the broker has it.
+    /// Receives the writer's definition for `version`, as fetched from the broker.
     ///
     /// # Errors
-    /// [`Error::Schema`] if it cannot be understood.
+    /// [`Error::Schema`] if the definition cannot be parsed.
     fn learn(&self, _version: &[u8], _writer: &SchemaInfo) -> Result<()> {
         Ok(())
     }
 
-    /// [`Schema::wants_version`] for a schema that tells topics apart. Each topic numbers its own versions, a retry topic too.
+    /// Like [`Schema::wants_version`], for a schema that distinguishes topics. Each topic,
+    /// including a retry topic, numbers its own schema versions.
     fn wants_version_of(&self, _topic: &str, version: &[u8]) -> bool {
         self.wants_version(version)
     }
 
-    /// [`Schema::learn`] for a schema that tells topics apart.
+    /// Like [`Schema::learn`], for a schema that distinguishes topics.
     ///
     /// # Errors
     /// As [`Schema::learn`].
@@ -167,7 +175,7 @@ pub trait Schema: Send + Sync + 'static {
     }
 }
 
-/// The payload of a message that must have a value.
+/// Returns a message's payload, or an error if its value is null.
 pub(crate) fn value_of(message: &ReceivedMessage) -> Result<&bytes::Bytes> {
     if message.is_null() {
         return Err(Error::Schema(format!(
@@ -178,7 +186,7 @@ pub(crate) fn value_of(message: &ReceivedMessage) -> Result<&bytes::Bytes> {
     Ok(&message.payload)
 }
 
-/// No schema: values are bytes. The topic may have any schema.
+/// The absence of a schema: values are raw bytes. It can be used with a topic of any schema.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Bytes;
 
@@ -198,7 +206,7 @@ impl Schema for Bytes {
     }
 }
 
-/// `STRING`: text in UTF-8.
+/// The `STRING` schema: UTF-8 text.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Text;
 

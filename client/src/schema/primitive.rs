@@ -1,4 +1,4 @@
-//! Numbers and times: fixed widths, the highest byte first.
+//! The schemas for numbers and times, which use fixed-width big-endian encodings.
 
 use super::{Schema, SchemaInfo, SchemaType};
 use crate::{Error, Result};
@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 const NANOS_PER_DAY: u64 = 86_400_000_000_000;
 
-/// A type of a fixed width: its value, its name, how it becomes bytes and how it comes back.
+/// Defines fixed-width schemas from their schema type, name, value type, width, encoder and
+/// decoder.
 macro_rules! fixed {
     ($($(#[$doc:meta])* $schema:ident $kind:ident $name:literal $value:ty [$width:literal] $encode:expr, $decode:expr;)*) => {$(
         $(#[$doc])*
@@ -39,19 +40,19 @@ macro_rules! fixed {
 }
 
 fixed! {
-    /// `BOOLEAN`.
+    /// The `BOOLEAN` schema.
     Bool Bool "Boolean" bool [1] |value| Ok([u8::from(*value)]), |[byte]| Ok(byte != 0);
-    /// `INT8`.
+    /// The `INT8` schema.
     Int8 Int8 "INT8" i8 [1] |value| Ok(value.to_be_bytes()), |bytes| Ok(i8::from_be_bytes(bytes));
-    /// `INT16`.
+    /// The `INT16` schema.
     Int16 Int16 "INT16" i16 [2] |value| Ok(value.to_be_bytes()), |bytes| Ok(i16::from_be_bytes(bytes));
-    /// `INT32`.
+    /// The `INT32` schema.
     Int32 Int32 "INT32" i32 [4] |value| Ok(value.to_be_bytes()), |bytes| Ok(i32::from_be_bytes(bytes));
-    /// `INT64`.
+    /// The `INT64` schema.
     Int64 Int64 "INT64" i64 [8] |value| Ok(value.to_be_bytes()), |bytes| Ok(i64::from_be_bytes(bytes));
-    /// `FLOAT`.
+    /// The `FLOAT` schema.
     Float32 Float "Float" f32 [4] |value| Ok(value.to_be_bytes()), |bytes| Ok(f32::from_be_bytes(bytes));
-    /// `DOUBLE`.
+    /// The `DOUBLE` schema.
     Float64 Double "Double" f64 [8] |value| Ok(value.to_be_bytes()), |bytes| Ok(f64::from_be_bytes(bytes));
     /// `DATE`: a time in whole milliseconds.
     Date Date "Date" SystemTime [8] |value| Ok(to_millis(*value)?.to_be_bytes()), |bytes| of_millis(i64::from_be_bytes(bytes));
@@ -83,7 +84,7 @@ fn range(what: &str) -> Error {
     Error::Schema(format!("{what} is out of the range of its type"))
 }
 
-/// Nanoseconds since 1970, negative before.
+/// Converts a time to nanoseconds since 1970, which are negative for earlier times.
 fn nanos(time: SystemTime) -> Result<i128> {
     let signed =
         |duration: Duration| i128::try_from(duration.as_nanos()).map_err(|_| range("the time"));

@@ -1,4 +1,4 @@
-//! Protocol Buffers by prost.
+//! The Protocol Buffers schemas, implemented with prost.
 
 use super::{Schema, SchemaInfo, SchemaType};
 use crate::{Error, Result};
@@ -10,17 +10,18 @@ use prost_types::FileDescriptorSet;
 use std::fmt;
 use std::marker::PhantomData;
 
-/// `PROTOBUF`: the definition is that of Avro which other clients derive from the message's descriptor.
+/// The `PROTOBUF` schema. Its definition is the Avro schema that other clients derive from the
+/// message's descriptor.
 pub struct Protobuf<T> {
     info: SchemaInfo,
     values: PhantomData<fn() -> T>,
 }
 
 impl<T> Protobuf<T> {
-    /// With this definition: an Avro schema in JSON.
+    /// Creates the schema from a definition, which is an Avro schema in JSON.
     ///
     /// # Errors
-    /// [`Error::Schema`] if it is not JSON.
+    /// [`Error::Schema`] if the definition is not JSON.
     pub fn with_definition(definition: &str) -> Result<Self> {
         Ok(Self {
             info: SchemaInfo::defined(SchemaType::Protobuf, definition, "PROTOBUF")?,
@@ -29,18 +30,20 @@ impl<T> Protobuf<T> {
     }
 }
 
-/// `PROTOBUF_NATIVE`: the definition is the message's descriptor with all files it needs.
+/// The `PROTOBUF_NATIVE` schema. Its definition is the message's descriptor with all the files that
+/// it imports.
 pub struct ProtobufNative<T> {
     info: SchemaInfo,
     values: PhantomData<fn() -> T>,
 }
 
 impl<T> ProtobufNative<T> {
-    /// With an encoded `FileDescriptorSet` (as `protoc --descriptor_set_out --include_imports` and `prost-build` write it) and
-    /// the full name of the message in it, such as `package.Message`.
+    /// Creates the schema from an encoded `FileDescriptorSet` (as written by
+    /// `protoc --descriptor_set_out --include_imports` or `prost-build`) and the full name of a
+    /// message in it, such as `package.Message`.
     ///
     /// # Errors
-    /// [`Error::Schema`] if these bytes are none, or there is no such message in them.
+    /// [`Error::Schema`] if the bytes are not a `FileDescriptorSet`, or it has no such message.
     pub fn new(descriptors: &[u8], message: &str) -> Result<Self> {
         let set = FileDescriptorSet::decode(descriptors)
             .map_err(|error| Error::Schema(format!("not a FileDescriptorSet: {error}")))?;
@@ -77,7 +80,7 @@ impl<T> ProtobufNative<T> {
     }
 }
 
-/// Whether a path of names leads to one of these messages.
+/// Returns whether the dotted `path` names one of `messages` or a message nested in them.
 fn names(messages: &[prost_types::DescriptorProto], path: &str) -> bool {
     let (first, rest) = match path.split_once('.') {
         Some((first, rest)) => (first, Some(rest)),

@@ -102,7 +102,8 @@ mod records {
         item: Option<String>,
     }
 
-    /// As the official Python client derives it from a `Record` with these fields.
+    /// The schema definition that the official Python client derives from a `Record` with the
+    /// fields of `Order`.
     const OF_PYTHON: &str = r#"{"name":"Order","type":"record","fields":[{"name":"id","type":["null","int"]},{"name":"item","type":["null","string"]}]}"#;
     const OLDER: &str = r#"{"name":"Order","type":"record","fields":[{"name":"item","type":["null","string"]},{"name":"id","type":["null","int"]}]}"#;
     const NEWER: &str = r#"{"name":"Order","type":"record","fields":[{"name":"id","type":["null","int"]},{"name":"item","type":["null","string"],"default":null}]}"#;
@@ -133,7 +134,8 @@ mod records {
         };
         let newer = Avro::<Order>::with_definition(NEWER).unwrap();
         let encoded = newer.encode(&order).unwrap();
-        // Branch 1 and 7 in zigzag; branch 1, length 3, text.
+        // Avro's zigzag encoding of union branch 1 and the int 7, then union branch 1, length 3 and
+        // the text.
         assert_eq!(encoded, [2, 14, 2, 6, b'n', b'u', b't'].as_slice());
         assert_eq!(newer.decode(&encoded, None).unwrap(), order);
 
@@ -152,7 +154,7 @@ mod records {
         Avro::<Order>::with_definition("{}").unwrap_err();
     }
 
-    /// Definitions with `name` in each place where one can stand.
+    /// Returns Avro definitions that have `name` in each position where a name can occur.
     fn named(name: &str) -> [String; 6] {
         let text = serde_json::Value::from(name).to_string();
         let within = |part: &str| {

@@ -1,4 +1,4 @@
-//! Acknowledgements, redelivery, dead letters.
+//! Tests of acknowledgments, redelivery and dead letters.
 
 use crate::harness::{run, topic};
 use crate::traffic::*;
@@ -117,7 +117,8 @@ fn the_count_of_a_nacked_message_rises_and_others_are_untouched() {
     });
 }
 
-/// apache/pulsar#5969.
+/// A negative acknowledgment must not redeliver the acknowledged messages of the same batch
+/// (apache/pulsar#5969).
 #[test]
 #[ignore = "needs a broker"]
 fn a_nack_brings_back_no_acknowledged_neighbour() {
@@ -199,7 +200,7 @@ fn everything_unacknowledged_comes_again_when_asked_for_or_in_time() {
     });
 }
 
-/// apache/pulsar#6960: one message came twice into the dead letter topic.
+/// A message must not be published to the dead-letter topic twice (apache/pulsar#6960).
 #[test]
 #[ignore = "needs a broker"]
 fn each_message_is_a_dead_letter_once() {

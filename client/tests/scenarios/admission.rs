@@ -1,4 +1,5 @@
-//! Sends are admitted before they are queued: whoever floods waits or is refused, memory stays bounded, and in the end nothing is held.
+//! Tests of admission control for sends. A flooding producer waits or is rejected, memory stays
+//! bounded, and all of it is released in the end.
 
 use crate::harness::{eventually, in_time, run, topic};
 use crate::tls::Relay;
@@ -11,7 +12,8 @@ use vela_client::{Client, Error, Producer, RoutingMode, SubscriptionType, blocki
 
 const LIMIT: u64 = 1 << 20;
 const SENDS: usize = 20_000;
-/// A kibibyte of payload and a kibibyte of allowance each, and one.
+/// Maximum number of pending sends: each is charged 1 KiB of payload and 1 KiB of overhead, plus
+/// one extra send.
 const OUTSTANDING: u64 = LIMIT / 2048 + 1;
 
 async fn limited(url: &str) -> Client {
@@ -46,7 +48,8 @@ impl Outstanding {
     }
 }
 
-/// Sends from a thread, nothing awaited. What was refused is counted, everything else must be sent.
+/// Sends `SENDS` messages from a thread without awaiting receipts. Rejected sends are counted, and
+/// all others must succeed.
 fn flood(producer: &Producer<Bytes>) -> Arc<Outstanding> {
     let count = Arc::new(Outstanding::default());
     std::thread::spawn({
@@ -54,7 +57,7 @@ fn flood(producer: &Producer<Bytes>) -> Arc<Outstanding> {
         move || {
             for _ in 0..SENDS {
                 let in_callback = Arc::clone(&count);
-                // Counted first: its end may come before the call returns.
+                // Count the send first, because its callback may run before the call returns.
                 count.more();
                 let sent = producer.send_with(payload(), move |result| {
                     result.unwrap();
@@ -102,7 +105,8 @@ fn sends_of_a_tight_loop_wait_at_the_limit() {
             let count = flood(&producer);
             count.all_ended().await;
             assert_eq!(count.done.load(Ordering::SeqCst), SENDS as u64);
-            // One more is counted before it is admitted, and one has ended and not yet been told so.
+            // The count can be slightly high: a send is counted before admission, and uncounted
+            // only after its memory is released.
             let most = count.most.load(Ordering::SeqCst);
             assert!(
                 most <= OUTSTANDING + 1,
@@ -168,7 +172,7 @@ fn threads_wait_at_the_limit_too() {
                             producer.send_with(payload(), count).unwrap();
                         }
                         producer.send(payload()).unwrap();
-                        // Behind the receipt of the last one of this thread.
+                        // Wait until this thread's last send has its receipt.
                         producer.flush().unwrap();
                     })
                 })
@@ -224,7 +228,8 @@ fn without_leave_to_wait_they_are_refused_at_the_limit() {
             .block_if_queue_full(false)
             .send_timeout(Duration::ZERO);
         let producer = producer.build().await.unwrap();
-        // Without an answer of the broker the loop comes to the limit, however fast the broker is.
+        // Withhold the broker's responses, so that the flood reaches the limit however fast the
+        // broker is.
         relay.hold(true);
         let count = flood(&producer);
         eventually("a refusal", || count.refused.load(Ordering::SeqCst) > 0).await;
@@ -236,7 +241,8 @@ fn without_leave_to_wait_they_are_refused_at_the_limit() {
     });
 }
 
-/// Whatever a receipt's callback does, it finds the room of its own message, and at the limit it is refused rather than stopped.
+/// A receipt callback can reuse the memory of its own message. At the limit, a send from a callback
+/// is rejected instead of blocking.
 #[test]
 #[ignore = "needs a broker"]
 fn a_send_from_a_callback_never_hangs() {
@@ -262,7 +268,7 @@ fn a_send_from_a_callback_never_hangs() {
             producer
                 .send_with(payload(), move |result| {
                     result.unwrap();
-                    // Two fit, the third does not.
+                    // Two sends fit within the memory limit, and the third does not.
                     for _ in 0..3 {
                         let told = said.clone();
                         let sent = again.send_with(payload(), move |result| {
@@ -300,7 +306,7 @@ fn a_send_from_a_callback_never_hangs() {
     });
 }
 
-/// A broker that takes connections and says nothing stands for one that stalls.
+/// A relay that holds back all traffic simulates a stalled broker.
 #[test]
 #[ignore = "needs a broker"]
 fn giving_up_a_future_gives_nothing_back_while_its_message_is_queued() {
@@ -325,7 +331,7 @@ fn giving_up_a_future_gives_nothing_back_while_its_message_is_queued() {
         let mut admitted = 0;
         for round in 0..3_000 {
             match tokio::time::timeout(Duration::from_millis(1), producer.send(payload())).await {
-                // The caller is gone at once, the message is not.
+                // The caller drops the receipt immediately, but the message stays queued.
                 Ok(receipt) => {
                     admitted += 1;
                     drop(receipt.unwrap());
@@ -335,7 +341,8 @@ fn giving_up_a_future_gives_nothing_back_while_its_message_is_queued() {
             }
             assert!(client.memory().used() <= LIMIT);
         }
-        // What is on the wire stays charged; what is not was skipped, so somewhat more were admitted than fit.
+        // Written messages stay charged. Unwritten ones were skipped, so more sends were admitted
+        // than fit at once.
         assert!(admitted >= 1, "{admitted}");
         assert!(client.memory().peak() <= LIMIT);
         stall.hold(false);
@@ -360,7 +367,8 @@ fn every_way_to_fail_releases() {
     run(async |broker| {
         let client = limited(&broker.url).await;
         let producer = plain_producer(&client, &topic("failing")).await;
-        // One that is larger than the limit of the client, and than the broker takes: admitted alone, refused alone.
+        // This message exceeds both the client's memory limit and the broker's size limit. It is
+        // admitted alone, and only it fails.
         let failed = match producer.send(Bytes::from(vec![0; 8 << 20])).await {
             Ok(receipt) => in_time("the end", receipt).await.unwrap_err(),
             Err(error) => error,
@@ -391,7 +399,7 @@ fn every_way_to_fail_releases() {
     });
 }
 
-/// Nobody overtakes: who waits longest is admitted first, whatever the sizes.
+/// Admission is FIFO: the send that has waited longest is admitted first, regardless of size.
 #[test]
 #[ignore = "needs a broker"]
 fn producers_of_a_client_share_its_limit_fairly() {
@@ -406,7 +414,7 @@ fn producers_of_a_client_share_its_limit_fairly() {
         for who in 0..4 {
             let producer = client.producer(topic("fair")).build().await.unwrap();
             let shares = Arc::clone(&shares);
-            // One of them sends much larger messages than the others.
+            // One producer sends much larger messages than the others.
             let size = if who == 0 { 40 << 10 } else { 100 };
             tasks.push(tokio::spawn(async move {
                 for _ in 0..200 {

@@ -1,4 +1,4 @@
-//! Applications that are careless, and brokers that are broken: small ones on 127.0.0.1 that answer as much as a test wants.
+//! Tests of API misuse and of broken brokers, using minimal mock brokers on 127.0.0.1.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,19 +13,19 @@ use vela_proto as proto;
 use vela_proto::BaseCommand;
 use vela_proto::base_command::Type;
 
-/// What a test waits for at most.
+/// The timeout for anything that a test waits for.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// How much of a broker it is.
+/// The behavior of a mock broker.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// Accepts and closes.
+    /// Accepts connections and closes them immediately.
     Closes,
-    /// Accepts and says nothing.
+    /// Accepts connections and never responds.
     Silent,
-    /// Opens whatever is asked for, and answers nothing more: no receipt, no message.
+    /// Opens any producer or consumer, but never sends a receipt or a message.
     Opens,
-    /// Says that the topic has so many partitions.
+    /// Reports that the topic has this many partitions.
     Partitions(u32),
 }
 
@@ -203,7 +203,8 @@ fn a_broker_that_closes_at_once_is_asked_ever_more_rarely() {
         in_time("producer", client.producer("t").build())
             .await
             .unwrap_err();
-        // 100, 200, 400 ms: four attempts in half a second, however long that took; one more for every second of a slow machine.
+        // A backoff of 100, 200 and 400 ms allows about four attempts. Allow one more for each
+        // second that a slow machine takes.
         let most = 6 + started.elapsed().as_secs() as usize;
         let accepted = broker.accepted.load(Ordering::Acquire);
         assert!(accepted <= most, "{accepted} connections");
@@ -240,20 +241,23 @@ fn what_is_dropped_while_it_opens_leaves_nothing() {
     });
 }
 
-/// Every other receipt of many is dropped: what is left of them is taken out in one go, not one by one.
+/// Drops every other receipt of many sends. The abandoned messages must be removed in one pass, not
+/// one by one.
 #[test]
 fn thousands_of_cancelled_sends_give_back_their_memory() {
     run(async || {
         let broker = Broker::start(Kind::Opens).await;
         let client = broker.client().await;
         for batching in [true, false] {
-            // What is on its way already has its end by the time-out: the broker answers nothing.
+            // The broker sends no receipts, so messages that were already written fail by the send
+            // timeout.
             let producer = client
                 .producer("t")
                 .batching(batching)
                 .send_timeout(Duration::from_secs(2));
             let producer = in_time("producer", producer.build()).await.unwrap();
-            // A large one first: it takes the room of the connection, so that the rest is not on its way.
+            // A large first message fills the connection's output, so that the following messages
+            // stay unwritten.
             let mut kept = vec![producer.try_send(vec![0; 2 << 20]).unwrap()];
             let mut dropped = Vec::new();
             for number in 0..50_000 {
@@ -301,7 +305,7 @@ fn waiting_admissions_may_be_dropped_and_a_closed_client_ends_them() {
             assert!(matches!(error, Error::Closed(_)), "{error}");
         }
         unused(&client).await;
-        // Closed twice, and used afterwards.
+        // Close the client a second time, then use it.
         client.close();
         assert!(producer.try_send("x").is_err());
         assert!(in_time("close", producer.close()).await.is_err());
@@ -327,7 +331,7 @@ fn a_client_dropped_within_its_callback_ends() {
         let (told, ended) = tokio::sync::oneshot::channel();
         let other = producer.clone();
         let callback = move |result: vela_client::Result<vela_client::MessageId>| {
-            // The last that has the client.
+            // The callback drops the last handles of the client.
             drop((client, other));
             told.send(result.is_err()).unwrap();
         };
@@ -361,7 +365,7 @@ fn calls_of_a_consumer_end_by_their_time_out() {
     });
 }
 
-/// The runtime on which a client lives ends while a thread waits for a receipt.
+/// The client's runtime shuts down while another thread is blocked on a receipt.
 #[test]
 fn a_thread_that_waits_is_told_that_the_runtime_has_ended() {
     let runtime = tokio::runtime::Builder::new_multi_thread()

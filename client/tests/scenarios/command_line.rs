@@ -1,4 +1,4 @@
-//! The program `vela-client`.
+//! Tests of the `vela-client` executable.
 
 use crate::harness::{LIMIT, broker, topic};
 use serde_json::Value;
@@ -219,7 +219,8 @@ fn an_interrupt_ends_it_with_a_summary() {
         .status
         .success()
     );
-    // It has its messages when the broker counts no backlog any more.
+    // Wait until the broker reports no backlog, which means that the program has consumed its
+    // messages.
     let path = topic.replacen("://", "/", 1);
     let end = Instant::now() + LIMIT;
     loop {

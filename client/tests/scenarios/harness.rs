@@ -1,5 +1,6 @@
-//! The broker that the scenarios run against: the one named by `TEST_ENV_PULSAR_URL` and `TEST_ENV_PULSAR_WEB_URL`, which arrive
-//! here without their prefix, else a Vela started from `VELA_BIN` or from what was built last.
+//! Provides the broker for the scenarios. It is the broker named by `TEST_ENV_PULSAR_URL` and
+//! `TEST_ENV_PULSAR_WEB_URL`, which this process receives without the `TEST_ENV_` prefix. Otherwise
+//! Vela is started from `VELA_BIN` or from the latest build.
 
 use std::future::Future;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -12,24 +13,25 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use vela_client::Client;
 
-/// For whatever a broker owes: far beyond what a busy machine takes.
+/// The timeout for any response from the broker, generous enough for a busy machine.
 pub const LIMIT: Duration = Duration::from_secs(60);
-/// A whole scenario.
+/// The timeout for a whole scenario.
 const SCENARIO_LIMIT: Duration = Duration::from_secs(150);
 
-/// Where a broker is reached.
+/// The URLs of the broker under test.
 #[derive(Debug, Clone)]
 pub struct Broker {
-    /// `pulsar://host:port`.
+    /// The service URL, `pulsar://host:port`.
     pub url: String,
-    /// `http://host:port`.
+    /// The web service URL, `http://host:port`.
     pub web: String,
-    /// Whether it is a Vela: it says `message_permits`, and a test may look into its metrics.
+    /// Whether the broker is Vela, which sends `message_permits` and has metrics that tests may
+    /// inspect.
     pub is_vela: bool,
 }
 
-/// A broker of one's own. It is killed with its owner, or with this process: a shell holds it, and kills it when our end of its
-/// standard input goes.
+/// A broker process owned by a test. A wrapper shell kills the broker when its standard input
+/// closes, so the broker exits when this value is dropped or the test process dies.
 pub struct BrokerProcess {
     pub broker: Broker,
     shell: Child,
@@ -56,7 +58,7 @@ fn binary() -> PathBuf {
 }
 
 impl BrokerProcess {
-    /// Starts a broker on this data directory. Port 0: a free one.
+    /// Starts a broker on the data directory `data`. Port 0 picks a free port.
     pub fn start(data: &Path, port: u16, arguments: &[&str]) -> Self {
         let mut shell = Command::new("sh")
             .args(["-c", LEASH, "sh"])
@@ -100,7 +102,7 @@ impl BrokerProcess {
         }
     }
 
-    /// Ends it: `KILL`, or `TERM` for an orderly stop.
+    /// Stops the broker with a signal: `KILL`, or `TERM` for a graceful shutdown.
     pub fn end(mut self, signal: &str) {
         self.signal(signal);
     }
@@ -119,7 +121,7 @@ impl Drop for BrokerProcess {
     }
 }
 
-/// The broker of all scenarios that do not need one of their own.
+/// Returns the broker shared by all scenarios that do not start their own.
 pub fn broker() -> &'static Broker {
     static BROKER: OnceLock<(Broker, Option<(BrokerProcess, TempDir)>)> = OnceLock::new();
     let made = BROKER.get_or_init(|| {
@@ -149,7 +151,7 @@ pub fn run<F: Future<Output = ()>>(scenario: impl FnOnce(&'static Broker) -> F) 
     run_alone(scenario(broker));
 }
 
-/// Runs a scenario that brings its own broker.
+/// Runs a scenario that starts its own broker.
 pub fn run_alone(scenario: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
@@ -157,7 +159,7 @@ pub fn run_alone(scenario: impl Future<Output = ()>) {
         .build()
         .unwrap();
     let in_time = runtime.block_on(async { tokio::time::timeout(SCENARIO_LIMIT, scenario).await });
-    // Whatever hangs in it must not keep the test from failing.
+    // Limit the shutdown time, so that a hung task cannot keep the test from failing.
     runtime.shutdown_timeout(Duration::from_secs(5));
     assert!(
         in_time.is_ok(),
@@ -166,12 +168,12 @@ pub fn run_alone(scenario: impl Future<Output = ()>) {
 }
 
 impl Broker {
-    /// A client with the defaults.
+    /// Creates a client with the default settings.
     pub async fn client(&self) -> Client {
         Client::builder(&self.url).build().await.unwrap()
     }
 
-    /// A request to the web port: status and body.
+    /// Sends an HTTP request to the broker's web port, and returns the status and body.
     pub fn http(&self, method: &str, path: &str, body: &str) -> (u16, String) {
         let host = self.web.trim_start_matches("http://").trim_end_matches('/');
         let mut stream = TcpStream::connect(host).unwrap();
@@ -191,7 +193,7 @@ impl Broker {
         (status, body.unwrap_or_default())
     }
 
-    /// Makes a topic of this many partitions.
+    /// Creates a partitioned topic.
     pub fn create_partitions(&self, topic: &str, partitions: u32) {
         let path = topic.replacen("://", "/", 1);
         let (status, body) = self.http(
@@ -203,7 +205,7 @@ impl Broker {
     }
 }
 
-/// A topic of this scenario's own.
+/// Returns a unique topic name for a scenario.
 pub fn topic(name: &str) -> String {
     static NUMBER: AtomicU32 = AtomicU32::new(0);
     let number = NUMBER.fetch_add(1, Ordering::Relaxed);
@@ -214,7 +216,7 @@ pub fn topic(name: &str) -> String {
     format!("persistent://public/default/rust-{name}-{now:x}-{number}")
 }
 
-/// Polls for a state.
+/// Polls until `condition` holds, and panics after `LIMIT`.
 pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     let end = Instant::now() + LIMIT;
     while !condition() {
@@ -223,7 +225,7 @@ pub async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Waits for what must come.
+/// Awaits a future, and panics if it takes longer than `LIMIT`.
 pub async fn in_time<F: Future>(what: &str, future: F) -> F::Output {
     match tokio::time::timeout(LIMIT, future).await {
         Ok(output) => output,

@@ -1,6 +1,6 @@
-//! What official clients do with a broker, done by this one: against a Vela (`VELA_BIN`, or the one built last), or against any
-//! broker at `TEST_ENV_PULSAR_URL` and `TEST_ENV_PULSAR_WEB_URL`. Run by `scripts/test client`.
-//! `careless` and `promises` need no broker.
+//! End-to-end tests of the Rust client against Vela (`VELA_BIN`, or the latest build) or against
+//! any broker at `TEST_ENV_PULSAR_URL` and `TEST_ENV_PULSAR_WEB_URL`. Run them with
+//! `scripts/test client`. The modules `careless` and `promises` need no broker.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,4 +1,5 @@
-//! What comes back is what the broker charged, whatever became of the messages: on a proxy's account, not the client's own.
+//! Tests that the consumer returns exactly the permits that the broker charged, whatever happens to
+//! the messages. A proxy counts the permits independently of the client.
 
 use crate::harness::{Broker, eventually, in_time, run, topic};
 use crate::tamper::{Account, Proxy};
@@ -27,8 +28,8 @@ async fn shared(client: &Client, topic: &str) -> Consumer<Bytes> {
         .unwrap()
 }
 
-/// The proxy's account and the client's agree with each other and with the broker: what was granted is the queue and what was charged,
-/// less what waits for its FLOW.
+/// Asserts that the proxy, the client and the broker agree on the permits. The granted permits must
+/// equal the queue size plus the charged permits, minus those waiting for the next FLOW.
 async fn assert_exact(broker: &Broker, proxy: &Proxy, consumer: &Consumer<Bytes>, topic: &str) {
     let account = &proxy.account;
     let path = topic.replacen("://", "/", 1);
@@ -52,7 +53,7 @@ async fn assert_exact(broker: &Broker, proxy: &Proxy, consumer: &Consumer<Bytes>
     .await;
 }
 
-/// Batches of exactly so many, one after the other.
+/// Publishes `batches` batches of exactly `size` messages each.
 async fn publish_batches(producer: &Producer<Bytes>, batches: usize, size: usize) {
     let payload = Bytes::from_static(b"0123456789");
     let mut last = Vec::new();
@@ -83,7 +84,7 @@ fn damage(kind: Damage, metadata: &MessageMetadata, rest: &Bytes) -> Bytes {
             out[last] ^= 1;
         }
         Damage::Metadata => {
-            // Under a right checksum, so that nothing else is wrong: as if the producer had sent it so.
+            // Give the garbage metadata a valid checksum, as if the producer had sent it that way.
             let mut covered = BytesMut::new();
             covered.extend_from_slice(&8u32.to_be_bytes());
             covered.extend_from_slice(&[0xff; 30]);
@@ -105,7 +106,8 @@ async fn damaged_batches_do_not_stall(broker: &Broker, kind: Damage) {
     const BATCHES: usize = 1000;
     const SIZE: usize = 100;
     if kind == Damage::Metadata && !broker.is_vela {
-        // Only message_permits can say what unreadable metadata cost.
+        // Only `message_permits`, which Vela sends, reveals the cost of an entry with unreadable
+        // metadata.
         return;
     }
     let topic = topic("damaged");
@@ -150,7 +152,7 @@ async fn damaged_batches_do_not_stall(broker: &Broker, kind: Damage) {
     };
     assert_eq!(*account.errors.lock().unwrap(), vec![code; BATCHES]);
     assert_exact(broker, &proxy, &consumer, &topic).await;
-    // What was damaged is acknowledged as that, and does not come again.
+    // Corrupt entries are acknowledged with a validation error, and are not redelivered.
     let path = topic.replacen("://", "/", 1);
     eventually("an empty backlog", || {
         let (_, body) = broker.http("GET", &format!("/admin/v2/{path}/stats"), "");
@@ -178,7 +180,8 @@ fn a_thousand_batches_that_do_not_decompress_do_not_stall() {
     run(async |broker| damaged_batches_do_not_stall(broker, Damage::Compression).await);
 }
 
-/// A proxy takes `message_permits` away: what a command cost is found out from its ack set or its metadata.
+/// A proxy removes `message_permits`, so the client must derive each command's cost from its ack
+/// set or metadata.
 #[test]
 #[ignore = "needs a broker"]
 fn without_message_permits_the_ladder_finds_the_same() {
@@ -187,7 +190,7 @@ fn without_message_permits_the_ladder_finds_the_same() {
         let turn = AtomicU64::new(0);
         let proxy = Proxy::start(&broker.url, move |message, metadata, rest| {
             message.message_permits = None;
-            // Now and then a payload is damaged as well.
+            // Also corrupt every seventh payload.
             let damaged = turn.fetch_add(1, Ordering::SeqCst).is_multiple_of(7);
             if damaged && message.redelivery_count() == 0 {
                 damage(Damage::Checksum, metadata, &rest)
@@ -203,7 +206,8 @@ fn without_message_permits_the_ladder_finds_the_same() {
         publish_batches(&producer, 100, 50).await;
         let plain = plain_producer(&direct, &topic).await;
         publish(&plain, &numbers(100)).await;
-        // Half of what comes is acknowledged, the rest comes again as what is left of its batch.
+        // Acknowledge half of the messages. The others are redelivered in partially acknowledged
+        // batches.
         let mut turns = 0u64;
         let backlog = || {
             let path = topic.replacen("://", "/", 1);
@@ -234,7 +238,8 @@ fn without_message_permits_the_ladder_finds_the_same() {
     });
 }
 
-/// Permits that cannot be right end the connection; nothing is returned for them, and the messages come again.
+/// Invalid `message_permits` close the connection. No permits are returned for the command, and its
+/// messages are redelivered.
 #[test]
 #[ignore = "needs a broker"]
 fn permits_that_cannot_be_end_the_connection() {

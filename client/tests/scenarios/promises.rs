@@ -1,4 +1,5 @@
-//! What applications wrote against earlier versions compiles and means the same: public fields are as they were, none was added to a type that others build.
+//! Checks that code written against earlier releases still compiles and behaves the same. Public
+//! fields are unchanged, and none was added to a type that applications construct.
 
 use std::sync::Arc;
 
@@ -48,7 +49,8 @@ fn messages_are_built_and_read_field_by_field() {
     assert_eq!((message.key(), message.key_bytes()), (None, None));
 }
 
-/// Who encodes a message itself gets text, whatever its strings are.
+/// A message that the application encodes itself has text for all its strings, even those that are
+/// not UTF-8.
 #[test]
 fn strings_that_are_no_text_have_one() {
     let message = Outgoing::new(Bytes::new())

@@ -1,4 +1,4 @@
-//! Readers and seeking.
+//! Tests of readers and seeking.
 
 use crate::harness::{in_time, run, topic};
 use crate::traffic::*;
@@ -114,7 +114,7 @@ fn seeking_by_time() {
         publish(&producer, &numbers(5)).await;
         let mut consumer = subscribe(&client, &topic, SubscriptionType::Exclusive).await;
         let last = take(&mut consumer, 5).await.pop().unwrap();
-        // The messages behind are from a later millisecond.
+        // Wait, so that the following messages have a later publish time.
         let after = last.publish_time() + Duration::from_millis(1);
         while SystemTime::now() <= after + Duration::from_millis(2) {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -129,7 +129,8 @@ fn seeking_by_time() {
     });
 }
 
-/// apache/pulsar#5278: the client forgets its queue on a seek, so must the broker.
+/// The client clears its receiver queue on a seek, so the broker must redeliver those messages
+/// (apache/pulsar#5278).
 #[test]
 #[ignore = "needs a broker"]
 fn many_seeks_of_a_full_queue_lose_nothing() {

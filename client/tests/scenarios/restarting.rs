@@ -1,4 +1,5 @@
-//! The broker goes away and comes back. (cases: streamnative/pulsar-rs#164, #189, #100, #114 and #327.)
+//! Tests of broker restarts and lost connections, based on streamnative/pulsar-rs#164, #189, #100,
+//! #114 and #327.
 
 use crate::harness::{BrokerProcess, LIMIT, broker, in_time, run_alone, topic};
 use crate::tls::Relay;
@@ -12,7 +13,8 @@ fn number_of(payload: &Bytes) -> u32 {
     std::str::from_utf8(payload).unwrap().parse().unwrap()
 }
 
-/// Sends go on over kills and orderly stops; what was confirmed arrives, and each send comes to its end.
+/// Sending continues across kills and graceful restarts of the broker. Every confirmed message is
+/// delivered, and every send completes.
 #[test]
 #[ignore = "needs a broker"]
 fn nothing_confirmed_is_lost_and_nothing_hangs_over_restarts() {
@@ -78,7 +80,8 @@ fn nothing_confirmed_is_lost_and_nothing_hangs_over_restarts() {
         });
         let mut seen = BTreeSet::new();
         for round in 0..4 {
-            // Something arrives before each restart, so the one before it was survived.
+            // Receive some messages before each restart, which shows that the client recovered from
+            // the previous one.
             for _ in 0..50 {
                 seen.insert(in_time("a message", arrived.recv()).await.unwrap());
             }
@@ -113,7 +116,8 @@ fn nothing_confirmed_is_lost_and_nothing_hangs_over_restarts() {
     });
 }
 
-/// A connection that goes silent is given up, and everything goes on over a new one.
+/// A connection that stops responding is closed by the keep-alive, and traffic continues on a new
+/// connection.
 #[test]
 #[ignore = "needs a broker"]
 fn a_silent_connection_is_given_up() {
@@ -133,7 +137,8 @@ fn a_silent_connection_is_given_up() {
         }
         relay.hold(true);
         let receipt = producer.send(Bytes::from_static(b"3")).await.unwrap();
-        // Long enough for two intervals without a PONG; the new connection is silent as well until the end of this.
+        // Wait for more than two keep-alive intervals without a PONG. The new connection is also
+        // stalled until the relay resumes.
         tokio::time::sleep(Duration::from_secs(4)).await;
         relay.hold(false);
         in_time("a receipt", receipt).await.unwrap();
@@ -148,7 +153,8 @@ fn a_silent_connection_is_given_up() {
     });
 }
 
-/// The credit of a small queue is returned message by message, whatever the batches.
+/// A consumer with a small receiver queue returns its permits per message, regardless of the batch
+/// size.
 #[test]
 #[ignore = "needs a broker"]
 fn a_small_queue_takes_any_number_of_batches() {

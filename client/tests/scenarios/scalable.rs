@@ -1,4 +1,4 @@
-//! Scalable topics, each on a Vela of its own.
+//! Tests of scalable topics. Each test starts its own Vela broker.
 
 use crate::harness::{Broker, BrokerProcess, broker, eventually, in_time, run_alone};
 use crate::traffic::*;
@@ -59,12 +59,13 @@ fn queue(client: &Client) -> ConsumerBuilder<Bytes> {
         .subscription_type(SubscriptionType::Shared)
 }
 
-/// A producer that sends as fast as admission lets it, and a consumer.
+/// A producer that sends as fast as its memory limit allows, and a consumer.
 struct Load {
     consumer: Consumer<Bytes>,
     stop: Arc<AtomicBool>,
     sending: JoinHandle<usize>,
-    /// The numbers by where they are stored: segment, ledger, entry and index. Children have higher ids than their parents.
+    /// The message numbers, keyed by segment, ledger, entry and batch index. Child segments have
+    /// higher ids than their parents.
     stored: BTreeMap<(u64, u64, u64, i32), usize>,
     seen: BTreeSet<usize>,
 }
@@ -201,7 +202,8 @@ fn the_layout_is_followed_after_restarts() {
         {
             process.end(signal);
             process = start(port);
-            // A merge would store again what has lost its receipt.
+            // Wait for all receipts first. After a merge, a message whose receipt was lost would be
+            // stored twice.
             in_time("the receipts", producer.flush()).await.unwrap();
             call(&process.broker, "POST", change);
             load.reach(child).await;

@@ -1,4 +1,5 @@
-//! Values with a schema: what is written arrives, what does not fit is refused, and what an older writer wrote is still read.
+//! Tests of schemas: values round-trip, incompatible schemas are rejected, and messages of older
+//! schema versions stay readable.
 
 use crate::harness::{in_time, run, topic};
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ struct Order {
     item: Option<String>,
 }
 
-/// As the official Python client derives them from records with these fields.
+/// Schema definitions as the official Python client derives them from records with these fields.
 const WITH_ITEM: &str = r#"{"name":"Order","type":"record","fields":[{"name":"id","type":["null","int"]},{"name":"item","type":["null","string"],"default":null}]}"#;
 const WITHOUT: &str =
     r#"{"name":"Order","type":"record","fields":[{"name":"id","type":["null","int"]}]}"#;
@@ -244,7 +245,7 @@ fn protobuf_messages_go_through_with_their_descriptor() {
     });
 }
 
-/// The retry topic numbers the two definitions the other way round.
+/// The retry topic assigns its version numbers to the two schema definitions in the opposite order.
 #[test]
 #[ignore = "needs a broker"]
 fn records_keep_their_definition_through_a_retry_and_a_replay() {

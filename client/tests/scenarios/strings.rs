@@ -1,4 +1,4 @@
-//! Strings of any bytes, as clients of C++ and Go send them, come back as they were sent.
+//! Tests that non-UTF-8 strings, which the C++ and Go clients can send, round-trip unchanged.
 
 use crate::harness::{Broker, BrokerProcess, broker, run, run_alone, topic};
 use crate::traffic::*;
@@ -12,10 +12,11 @@ const COMPRESSIONS: [CompressionType; 5] = [
     CompressionType::Zstd,
     CompressionType::Snappy,
 ];
-/// In each compression, batched and not.
+/// Number of messages for each combination of compression and batching.
 const MESSAGES: usize = 8;
 
-/// Key, property and payload of the n-th message: the same for the same number, and rarely text.
+/// Returns the key, property name, property value and payload of message `number`. They are
+/// deterministic and rarely valid UTF-8.
 fn strings(number: usize) -> [Bytes; 4] {
     let mut state = number as u64;
     [(); 4].map(|()| {
@@ -71,7 +72,7 @@ fn check(number: usize, message: &Message<Bytes>) {
     assert_eq!(message.key_bytes().unwrap(), key, "message {number}");
     assert_eq!(message.property_bytes(), [(name.clone(), value.clone())]);
     assert_eq!(message.payload(), &payload, "message {number}");
-    // And each has a text.
+    // Every string also has a text form.
     let (text, _) = message.properties().next().unwrap();
     assert_eq!(text.as_bytes() == name, std::str::from_utf8(&name).is_ok());
     assert!(message.key().is_some_and(|key| !key.is_empty()));

@@ -1,4 +1,4 @@
-//! Consumers: types of subscription, where they begin, and who gets what.
+//! Tests of consumers: subscription types, initial positions and message distribution.
 
 use crate::harness::{in_time, run, topic};
 use crate::traffic::*;
@@ -139,7 +139,7 @@ fn failover_hands_over_what_is_not_acknowledged() {
         let mut consumers = vec![make("a").await, make("b").await];
         let producer = plain_producer(&client, &topic).await;
         publish(&producer, &numbers(10)).await;
-        // Which of the two is active is the broker's choice.
+        // The broker chooses which of the two consumers is active.
         let (index, message) = in_time("a message", async {
             tokio::select! {
                 message = consumers[0].receive() => (0, message.unwrap()),
@@ -316,7 +316,8 @@ fn a_non_persistent_topic_delivers_to_who_is_there() {
     });
 }
 
-/// apache/pulsar#5278 and others: what the broker counts as credit is the queue again when everything is through, whatever happened.
+/// Once all messages are consumed, the broker's permit count must match the receiver queue size
+/// again, whatever happened before (apache/pulsar#5278 and others).
 #[test]
 #[ignore = "needs a broker"]
 fn credit_is_exact_after_batches_acks_nacks_and_redelivery() {
@@ -365,7 +366,8 @@ fn credit_is_exact_after_batches_acks_nacks_and_redelivery() {
                     .as_i64()
                     .unwrap();
                 let backlog = subscription["msgBacklog"].as_i64().unwrap();
-                // FLOW goes out when half the queue is free, so up to a half is still to come.
+                // FLOW is sent when half of the queue is free, so up to half of the permits may be
+                // outstanding.
                 if backlog == 0 && (51..=100).contains(&permits) {
                     break;
                 }

@@ -1,4 +1,5 @@
-//! A proxy that reads every frame between a client and a broker, may change the MESSAGEs, and keeps the account of permits.
+//! A test proxy that decodes every frame between a client and a broker, can alter MESSAGE commands,
+//! and counts permits.
 
 use bytes::{Bytes, BytesMut};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,20 +10,21 @@ use vela_codec::{decode_command, encode, entry::Entry};
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandAck, CommandMessage, MessageMetadata};
 
-/// What the account says.
+/// The counters that the proxy keeps.
 #[derive(Debug, Default)]
 pub(crate) struct Account {
-    /// MESSAGE commands.
+    /// Number of MESSAGE commands.
     pub(crate) commands: AtomicU64,
-    /// Sum of what they cost, as the broker said or, where it does not, by the rule of all brokers.
+    /// Total permits charged for the MESSAGE commands: `message_permits` if present, otherwise
+    /// derived by the standard rule.
     pub(crate) charged: AtomicU64,
-    /// Sum of all FLOW.
+    /// Total permits granted with FLOW.
     pub(crate) granted: AtomicU64,
-    /// Connections accepted.
+    /// Number of connections accepted.
     pub(crate) connections: AtomicU64,
-    /// MESSAGE commands that came with `message_permits`.
+    /// Number of MESSAGE commands that had `message_permits`.
     pub(crate) said: AtomicU64,
-    /// ACKs that tell of damage, by the code.
+    /// The validation error codes of the ACKs that reported corruption.
     pub(crate) errors: Mutex<Vec<i32>>,
 }
 
@@ -32,7 +34,7 @@ impl Account {
     }
 }
 
-/// Changes a MESSAGE and the entry behind it.
+/// A function that alters a MESSAGE command and returns its replacement entry.
 pub(crate) type Tamper =
     Arc<dyn Fn(&mut CommandMessage, &MessageMetadata, Bytes) -> Bytes + Send + Sync>;
 
@@ -70,7 +72,7 @@ impl Proxy {
                     let down = carry(broker_in, client_out, |command, rest| {
                         said_by_broker(&account, &tamper, &here, command, rest)
                     });
-                    // Whoever closes first closes both.
+                    // When either side closes, close both.
                     tokio::select! {
                         () = up => {}
                         () = down => {}
@@ -105,7 +107,7 @@ fn said_by_broker(
     rest: Bytes,
 ) -> Bytes {
     if let Some(answer) = &mut command.lookup_topic_response {
-        // Back through here, wherever the broker is.
+        // Rewrite the lookup response, so that the client reconnects through this proxy.
         answer.broker_service_url = Some(here.to_owned());
         answer.proxy_through_service_url = Some(false);
     }
@@ -126,7 +128,7 @@ fn said_by_broker(
     tamper(message, &metadata, rest)
 }
 
-/// Carries frames until one side is gone.
+/// Forwards frames, passing each through `change`, until either side disconnects.
 async fn carry(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,

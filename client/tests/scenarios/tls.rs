@@ -1,5 +1,5 @@
-//! TLS, in front of a broker that speaks none: a relay in this process ends it. The same relay, without TLS, stands for a network that
-//! stalls.
+//! Tests of TLS, using an in-process relay that terminates TLS in front of a plain broker. Without
+//! TLS, the same relay simulates a stalled network.
 
 use crate::harness::{run, topic};
 use crate::traffic::*;
@@ -17,7 +17,7 @@ use vela_client::{Client, SubscriptionType, TlsOptions};
 use vela_proto::BaseCommand;
 use vela_proto::prost::Message as _;
 
-/// Carries bytes to a broker and back.
+/// A relay that forwards traffic between the client and a broker.
 pub struct Relay {
     pub url: String,
     held: watch::Sender<bool>,
@@ -62,7 +62,7 @@ impl Relay {
         Self { url, held }
     }
 
-    /// Carries nothing for a while, without closing anything.
+    /// Pauses or resumes forwarding, without closing any connection.
     pub fn hold(&self, held: bool) {
         self.held.send_replace(held);
     }
@@ -103,7 +103,7 @@ async fn copy(
     }
 }
 
-/// Carries frames, and says in the answers to lookups that every topic is here.
+/// Forwards frames, and rewrites lookup responses to point to the relay.
 async fn copy_frames(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
@@ -137,7 +137,8 @@ async fn copy_frames(
     }
 }
 
-/// A server for 127.0.0.1 and localhost, and the authority that says so.
+/// Returns a TLS acceptor with a certificate for 127.0.0.1 and localhost, and the PEM of the
+/// issuing authority.
 fn acceptor() -> (TlsAcceptor, String) {
     let authority = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(Vec::new()).unwrap();

@@ -1,4 +1,4 @@
-//! Sending and receiving in a few words.
+//! Helpers for sending and receiving messages in the scenarios.
 
 use crate::harness::{in_time, topic};
 use bytes::Bytes;
@@ -7,14 +7,14 @@ use vela_client::{
     Client, Consumer, InitialPosition, Message, MessageId, Outgoing, Producer, SubscriptionType,
 };
 
-/// `0`, `1`, … as payloads.
+/// Returns the payloads `0`, `1` and so on.
 pub fn numbers(count: usize) -> Vec<Bytes> {
     (0..count)
         .map(|number| Bytes::from(number.to_string()))
         .collect()
 }
 
-/// Sends these, all at once, and waits for their receipts.
+/// Sends all payloads without waiting in between, then waits for their receipts.
 pub async fn publish(producer: &Producer<Bytes>, payloads: &[Bytes]) -> Vec<MessageId> {
     let mut receipts = Vec::new();
     for payload in payloads {
@@ -28,7 +28,7 @@ pub async fn publish(producer: &Producer<Bytes>, payloads: &[Bytes]) -> Vec<Mess
     ids
 }
 
-/// A producer of single messages.
+/// Creates a producer without batching.
 pub async fn plain_producer(client: &Client, topic: &str) -> Producer<Bytes> {
     client
         .producer(topic)
@@ -38,7 +38,7 @@ pub async fn plain_producer(client: &Client, topic: &str) -> Producer<Bytes> {
         .unwrap()
 }
 
-/// A producer whose batches go when they are flushed, or full.
+/// Creates a producer whose batches are sent when they are full or flushed.
 pub async fn batch_producer(client: &Client, topic: &str, messages: usize) -> Producer<Bytes> {
     let producer = client.producer(topic).batching_max_messages(messages);
     producer
@@ -48,7 +48,7 @@ pub async fn batch_producer(client: &Client, topic: &str, messages: usize) -> Pr
         .unwrap()
 }
 
-/// A consumer from the first message on.
+/// Creates a consumer that starts at the earliest message.
 pub async fn subscribe(client: &Client, topic: &str, kind: SubscriptionType) -> Consumer<Bytes> {
     let consumer = client
         .consumer()
@@ -62,7 +62,7 @@ pub async fn subscribe(client: &Client, topic: &str, kind: SubscriptionType) -> 
         .unwrap()
 }
 
-/// The next messages, so many.
+/// Receives the next `count` messages.
 pub async fn take(consumer: &mut Consumer<Bytes>, count: usize) -> Vec<Message<Bytes>> {
     let mut messages = Vec::new();
     for number in 0..count {
@@ -72,7 +72,7 @@ pub async fn take(consumer: &mut Consumer<Bytes>, count: usize) -> Vec<Message<B
     messages
 }
 
-/// Their payloads.
+/// Returns the payloads of the messages.
 pub fn payloads(messages: &[Message<Bytes>]) -> Vec<Bytes> {
     messages
         .iter()
@@ -80,7 +80,8 @@ pub fn payloads(messages: &[Message<Bytes>]) -> Vec<Bytes> {
         .collect()
 }
 
-/// What comes until nothing comes for a while: only for what nobody should ever see.
+/// Receives messages until none arrives for 300 ms. Use it only to check that no unexpected message
+/// arrives.
 pub async fn rest(consumer: &mut Consumer<Bytes>) -> Vec<Message<Bytes>> {
     let mut messages = Vec::new();
     while let Ok(message) =
@@ -91,7 +92,7 @@ pub async fn rest(consumer: &mut Consumer<Bytes>) -> Vec<Message<Bytes>> {
     messages
 }
 
-/// A topic with ten single messages.
+/// Creates a topic with ten unbatched messages, and returns its name and their ids.
 pub async fn filled(client: &Client, name: &str) -> (String, Vec<MessageId>) {
     let topic = topic(name);
     let producer = plain_producer(client, &topic).await;
@@ -100,7 +101,7 @@ pub async fn filled(client: &Client, name: &str) -> (String, Vec<MessageId>) {
     (topic, ids)
 }
 
-/// A keyed message.
+/// Builds a message with a key.
 pub fn keyed(key: &str, payload: impl Into<Bytes>) -> Outgoing<Bytes> {
     Outgoing::new(payload.into()).key(key)
 }

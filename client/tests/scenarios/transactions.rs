@@ -1,4 +1,4 @@
-//! Transactions. Pulsar needs `transactionCoordinatorEnabled=true` for these.
+//! Tests of transactions. Against Pulsar, they need `transactionCoordinatorEnabled=true`.
 
 use crate::harness::{BrokerProcess, LIMIT, broker, run, run_alone, topic};
 use crate::traffic::*;
@@ -19,7 +19,8 @@ fn code(result: Result<()>) -> ServerError {
     }
 }
 
-/// What a new consumer of the subscription gets: so many messages, and nothing behind them.
+/// Subscribes again and returns the payloads of the expected `count` messages, plus any unexpected
+/// further messages.
 async fn left(client: &Client, topic: &str, count: usize) -> Vec<Bytes> {
     let mut consumer = subscribe(client, topic, Shared).await;
     let mut messages = take(&mut consumer, count).await;
@@ -71,14 +72,15 @@ fn a_batch_has_one_transaction_and_goes_at_the_commit() {
             .batching_max_publish_delay(10 * LIMIT);
         let producer = producer.send_timeout(Duration::ZERO).build().await.unwrap();
         let (aborted, committed) = (begin(&client).await, begin(&client).await);
-        // Pulsar lets a plain message overtake the first one that a topic gets in a transaction.
+        // Flush the first send, because Pulsar lets a non-transactional message overtake a topic's
+        // first transactional message.
         aborted.send(&producer, "first").await.unwrap().detach();
         aborted.flush().await.unwrap();
         aborted.send(&producer, "a").await.unwrap().detach();
         producer.send("0").await.unwrap().detach();
         aborted.send(&producer, "b").await.unwrap().detach();
         aborted.send(&producer, "c").await.unwrap().detach();
-        // Outside a transaction, dropping the receipt would give the message up.
+        // In a transaction, dropping the receipt does not abandon the message.
         drop(committed.send(&producer, "1").await.unwrap());
         drop(committed.send(&producer, "2").await.unwrap());
         committed.commit().await.unwrap();
@@ -162,7 +164,8 @@ fn the_messages_of_one_batch_are_committed_and_aborted_apart() {
         let transaction = begin(&client).await;
         transaction.ack(&consumer, &again[0]).await.unwrap();
         transaction.commit().await.unwrap();
-        // The last delivery left this message out, as if it had been acknowledged.
+        // The last delivery omitted this message as if it were acknowledged. The abort must still
+        // redeliver it.
         transactions[2].abort().await.unwrap();
         assert_eq!(payloads(&take(&mut consumer, 1).await), ["2"]);
         assert!(rest(&mut consumer).await.is_empty());
@@ -262,7 +265,8 @@ fn a_send_that_fails_unwatched_fails_the_commit() {
         let producer = plain_producer(&client, &topic).await;
         let transaction = begin(&client).await;
         transaction.send(&producer, "fits").await.unwrap().detach();
-        // The payload fits, and the metadata is counted only when the message is encoded.
+        // The payload alone fits, so the oversized metadata is detected only when the message is
+        // encoded.
         let large = keyed(&"k".repeat(1 << 20), vec![0; 9 << 19]);
         transaction.send(&producer, large).await.unwrap().detach();
         assert!(matches!(

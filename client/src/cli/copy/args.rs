@@ -1,17 +1,17 @@
-//! The flags of `copy`.
+//! The command-line arguments of `vela-client copy`.
 
 use crate::cli::args::Connection;
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-/// Flags of [`Connection`] that are about the program, not about one cluster.
+/// The flags of [`Connection`] that apply to the whole program, and so have no `--to-` variant.
 const COMMON: [&str; 4] = ["json", "quiet", "memory-limit", "operation-timeout"];
 
-/// `copy`.
+/// The arguments of the `copy` command.
 #[derive(Debug, Args)]
 pub struct CopyTopics {
-    /// The topics; a partitioned topic is copied with all its partitions
+    /// The topics to copy; a partitioned topic is copied with all its partitions
     #[arg(required_unless_present = "namespace")]
     pub topics: Vec<String>,
     /// Copy all persistent topics of this namespace; may be repeated
@@ -20,19 +20,21 @@ pub struct CopyTopics {
     /// The admin API of the source: http://HOST:PORT or https://HOST:PORT
     #[arg(long, value_name = "URL")]
     pub admin_url: String,
-    /// The directory that records what was copied; a later run with it copies only what is new
+    /// Directory that records the progress; a later run with the same directory copies only new
+    /// messages
     #[arg(long, value_name = "DIR")]
     pub state_dir: PathBuf,
-    /// Topics or partitions that are copied at the same time
+    /// Number of topics or partitions that are copied concurrently
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub parallel: u16,
     /// Also copy tenants, namespaces, policies and permissions; needs a super user of the target
     #[arg(long)]
     pub with_policies: bool,
-    /// Add the messages to topics that are in use. After a failure, some may arrive twice
+    /// Append the messages to target topics that are in use. After a failure, some messages may be
+    /// duplicated
     #[arg(long)]
     pub append: bool,
-    /// Leave out the messages that all subscriptions have acknowledged
+    /// Skip the messages that all subscriptions have acknowledged
     #[arg(long, requires = "append")]
     pub backlog_only: bool,
     /// Report what would be copied and changed, and change nothing
@@ -44,16 +46,17 @@ pub struct CopyTopics {
     /// Copy into this namespace instead of the one of the same name
     #[arg(long, value_name = "TENANT/NAMESPACE", help_heading = "Target")]
     pub to_namespace: Option<String>,
-    /// How to reach the target.
+    /// Options for connecting to the target cluster.
     #[command(flatten)]
     pub target: Target,
 }
 
-/// The flags of [`Connection`] once more, with `to-` in front of each.
+/// The connection flags of the target cluster: the flags of [`Connection`] with the prefix `to-`.
 #[derive(Debug)]
 pub struct Target(pub Connection);
 
-/// Environment variables are left out: they hold the source's credentials, which must not be sent to the target.
+/// Returns the connection flags without their environment variables, which hold the source's
+/// credentials and must not be sent to the target.
 fn connection_flags() -> Command {
     let command = Command::new("the --to- flags").no_binary_name(true);
     Connection::augment_args(command).mut_args(|flag| flag.env(None))

@@ -1,8 +1,9 @@
-//! What has been copied of one topic, on disk.
+//! The on-disk record of which entries of a topic have been copied.
 //!
-//! `NAME.copied` has a line with the two topics, then a line of runs for each window that the target has confirmed.
-//! `NAME.pending` lists the window that is being sent. It is synced before the first entry leaves, so after a crash
-//! the entries at the end of the target can be recognised, and none is sent twice.
+//! Entries are sent in groups called windows. `NAME.copied` has a header line with the two topic
+//! names, then one line of position ranges for each window that the target has confirmed.
+//! `NAME.pending` lists the window being sent. It is synced before the first entry is sent, so
+//! after a crash the entries at the end of the target can be recognized and are not sent twice.
 
 use super::positions::{Position, Positions, Run};
 use crate::TopicName;
@@ -14,7 +15,8 @@ use std::io::{self, BufRead as _, Write as _};
 use std::path::{Path, PathBuf};
 use vela_codec::checksum::crc32c;
 
-/// An entry that may have reached the target: its position in the source, and the checksum of what was sent.
+/// An entry that may have reached the target: its source position and the checksum of the bytes
+/// sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Pending(pub(super) Position, pub(super) u32);
 
@@ -23,11 +25,11 @@ pub(super) struct Journal {
     path: PathBuf,
     file: File,
     header_len: u64,
-    /// Changes stay in memory.
+    /// Whether changes are kept only in memory, for a dry run.
     pub(super) is_dry_run: bool,
 }
 
-/// Runs file operations, which block, without holding up the other topics.
+/// Runs a blocking file operation without stalling the tasks that copy other topics.
 fn on_disk<T>(path: &Path, work: impl FnOnce() -> io::Result<T>) -> Result<T> {
     tokio::task::block_in_place(work).map_err(|error| Fault::permanent(error).at(path.display()))
 }
@@ -38,7 +40,7 @@ impl Journal {
             "{}\n",
             serde_json::json!([source.as_str(), target.as_str()])
         );
-        // Names of topics may be longer than names of files.
+        // Topic names can exceed the maximum file name length, so truncate the name and add a hash.
         let name = percent_encode(source.local());
         let path = dir.join(format!(
             "{name:.200}-{:08x}.copied",
@@ -64,7 +66,8 @@ impl Journal {
                 whole += line.len() as u64;
                 line.clear();
             }
-            // A line without its end was cut by a crash. Its entries are still listed as pending.
+            // Drop a last line that a crash left incomplete. Its entries are still listed as
+            // pending.
             file.set_len(whole)?;
             if whole == 0 {
                 (&file).write_all(header.as_bytes())?;
@@ -80,7 +83,7 @@ impl Journal {
         })
     }
 
-    /// The entries that may have been sent behind the last confirmed one.
+    /// Returns the entries after the last confirmed entry that may have been sent.
     pub(super) fn pending(&self) -> Result<Vec<Pending>> {
         let path = self.path.with_extension("pending");
         let mut pending: Vec<Pending> = on_disk(&path, || match fs::read(&path) {
@@ -105,7 +108,7 @@ impl Journal {
         })
     }
 
-    /// Records entries that the target has.
+    /// Records the positions of entries that the target has stored.
     pub(super) fn confirm(&mut self, copied: Positions) -> Result<()> {
         if copied.0.is_empty() {
             return Ok(());
@@ -124,7 +127,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Forgets everything.
+    /// Discards all recorded progress for the topic.
     pub(super) fn clear(&mut self) -> Result<()> {
         self.positions = Positions::default();
         if self.is_dry_run {

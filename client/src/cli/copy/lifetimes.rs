@@ -12,7 +12,7 @@ use serde_json::Value;
 
 const UNLIMITED: u64 = u64::MAX;
 
-/// The paths of a topic and its namespace.
+/// Returns the admin API paths of a topic and of its namespace.
 fn owners(topic: &TopicName) -> [String; 2] {
     [
         topic.base().rest_path(),
@@ -20,7 +20,8 @@ fn owners(topic: &TopicName) -> [String; 2] {
     ]
 }
 
-/// A policy or a quota of a topic or a namespace. If it is `applied`, it may be inherited.
+/// Fetches a policy or backlog quota of the topic or namespace at path `owner`. With `applied`,
+/// inherited values are included.
 pub(super) async fn read(
     cluster: &Cluster,
     owner: &str,
@@ -38,9 +39,11 @@ pub(super) async fn read(
     Ok(quotas.get(name).cloned().into())
 }
 
-/// The value of a policy or a quota that applies to a topic of the target; `null` if the target does not show it.
+/// Returns the effective value of a policy or quota for a target topic, or `null` if the target
+/// does not report one.
 pub(super) async fn effective(job: &Job, topic: &TopicName, name: &str) -> Result<Value> {
-    // A topic with a quota of its own does not show the other one, and in a dry run it may not exist.
+    // Fall back to the namespace: a topic with one quota type of its own does not report the other
+    // type, and in a dry run the topic may not exist.
     for owner in owners(topic) {
         let planned = job.planned().get(&format!("{owner}/{name}")).cloned();
         let value = match planned {
@@ -54,7 +57,7 @@ pub(super) async fn effective(job: &Job, topic: &TopicName, name: &str) -> Resul
     Ok(Value::Null)
 }
 
-/// The time and the size that a policy allows, in its own units.
+/// Returns a policy's time limit and size limit, in the policy's own units.
 fn limits(name: &str, value: &Value) -> [u64; 2] {
     let field = |field: &str| {
         value
@@ -72,7 +75,8 @@ fn limits(name: &str, value: &Value) -> [u64; 2] {
             [unless_zero(value.as_u64().unwrap_or(0)), UNLIMITED]
         }
         "inactiveTopicPolicies" if value.get("deleteWhileInactive") == Some(&Value::Bool(true)) => {
-            // One mode also deletes topics that have subscriptions.
+            // The other delete mode also deletes topics that have subscriptions, so it counts as
+            // stricter.
             let spares_subscriptions = value
                 .get("inactiveTopicDeleteMode")
                 .is_some_and(|it| it == "delete_when_no_subscriptions");
@@ -85,7 +89,7 @@ fn limits(name: &str, value: &Value) -> [u64; 2] {
     }
 }
 
-/// Whether `value` has a lower limit than `other`.
+/// Returns whether policy `value` has a lower time or size limit than `other`.
 pub(super) fn is_stricter(name: &str, value: &Value, other: &Value) -> bool {
     limits(name, value)
         .into_iter()
@@ -93,7 +97,8 @@ pub(super) fn is_stricter(name: &str, value: &Value, other: &Value) -> bool {
         .any(|(own, other)| own < other)
 }
 
-/// Whether the target would delete acknowledged messages that a retention policy of the source keeps.
+/// Returns whether the target would delete acknowledged messages that the source's retention policy
+/// keeps.
 pub(super) async fn drops_history(job: &Job, pair: &Pair, source: &Snapshot) -> Result<bool> {
     if source.slowest(|_| true).is_some_and(|it| !it.is_entry()) {
         return Ok(false);

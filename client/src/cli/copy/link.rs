@@ -1,7 +1,8 @@
-//! A connection to the broker that owns one topic, used frame by frame.
+//! A frame-level connection to the broker that owns one topic, used by `copy`.
 //!
-//! The client's producers and consumers take entries apart, and send again after a reconnect. A copy must do neither:
-//! it passes entries on whole, and after any failure it first looks at what has arrived.
+//! The client's producers and consumers unpack entries, and resend after reconnecting. A copy must
+//! do neither: it forwards entries unchanged, and after any failure first checks which entries the
+//! target has stored.
 
 use super::positions::Position;
 use crate::cli::cluster::{Cluster, REDIRECTS_MAX};
@@ -21,7 +22,7 @@ use vela_proto::{
     CommandSubscribe, ServerError,
 };
 
-/// A link has one request, one producer and one consumer at a time. This is the id of each.
+/// The request id, producer id and consumer id. A connection has at most one of each at a time.
 pub(super) const ID: u64 = 1;
 
 pub(super) struct Link<'a> {
@@ -31,14 +32,14 @@ pub(super) struct Link<'a> {
     reader: net::Reader,
     writer: net::Writer,
     received: Cumulation,
-    /// The rest of the piece of output that is being written.
+    /// The unwritten remainder of the output buffer currently being sent.
     writing: Bytes,
-    /// A challenge that is not answered yet.
+    /// The data of an AUTH_CHALLENGE that has not been answered yet.
     challenge: Option<Bytes>,
 }
 
 impl<'a> Link<'a> {
-    /// Connects to the owner of the topic, through the first service URL that leads there.
+    /// Looks up and connects to the topic's owner, trying each service URL in turn.
     pub(super) async fn open(cluster: &'a Cluster, topic: &'a TopicName) -> Result<Self> {
         let mut last = Fault::permanent("there is no service URL");
         for url in &cluster.urls {
@@ -133,12 +134,12 @@ impl<'a> Link<'a> {
         Ok(link)
     }
 
-    /// The broker's `maxMessageSize`, bytes.
+    /// Returns the broker's `maxMessageSize` in bytes.
     pub(super) fn max_message_size(&self) -> usize {
         self.connection.max_message_size
     }
 
-    /// Queues a command. It is written while the link waits for the next frame.
+    /// Queues a command, which is written during the next wait for a frame.
     pub(super) fn send(&mut self, command: &BaseCommand) {
         self.connection.output.command(command);
     }
@@ -150,7 +151,8 @@ impl<'a> Link<'a> {
         self.connection.output.push(entry);
     }
 
-    /// Waits for the command that `pick` takes. An ERROR that it does not take is the error.
+    /// Waits for the first command for which `pick` returns `Some`. An ERROR that `pick` does not
+    /// accept fails the call.
     pub(super) async fn answer<T>(&mut self, pick: impl Fn(BaseCommand) -> Option<T>) -> Result<T> {
         let cluster = self.cluster;
         let wait = async {
@@ -168,7 +170,7 @@ impl<'a> Link<'a> {
         answer.unwrap_or_else(|_| Err(cluster.timed_out().at(cluster.role)))
     }
 
-    /// The next command, and the entry behind it if it has one. Dropping the future loses nothing.
+    /// Returns the next command and its entry bytes, if any. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<(BaseCommand, Bytes)> {
         loop {
             if let Some(challenge) = self.challenge.clone() {
@@ -207,7 +209,8 @@ impl<'a> Link<'a> {
         }
     }
 
-    /// Writes until something has been read. Both at once, for a broker stops reading while its answers are not read.
+    /// Writes pending output until some input has been read. Both run concurrently, because a
+    /// broker stops reading when its responses are not read.
     async fn transfer(&mut self) -> std::io::Result<()> {
         let write = async {
             loop {
@@ -230,8 +233,8 @@ impl<'a> Link<'a> {
         Ok(())
     }
 
-    /// Opens the link's consumer with the first type that the topic allows. `None` if the topic or the subscription takes
-    /// no further consumer.
+    /// Subscribes with the first subscription type that the topic allows, and returns that type.
+    /// Returns `None` if the topic or subscription accepts no more consumers.
     pub(super) async fn subscribe(
         &mut self,
         subscribe: CommandSubscribe,

@@ -1,6 +1,8 @@
-//! `vela-client copy`: copies topics with their schemas and subscriptions from one cluster to another.
+//! `vela-client copy`: copies topics with their schemas and subscriptions from one cluster to
+//! another.
 //!
-//! Entries are passed on as they are stored, so batches, compression, chunks, encryption and publish times stay.
+//! Entries are forwarded as stored, which preserves batches, compression, chunks, encryption and
+//! publish times.
 
 pub(super) mod args;
 mod journal;
@@ -40,25 +42,27 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use topic::Transfer;
 
-/// What the brokers' statistics call the producer and the consumers of a copy.
+/// The name of the copy's producer and consumers in the brokers' statistics.
 const NAME: &str = "vela-copy";
-/// The first pause before another attempt. Each further one is twice as long.
+/// The initial retry backoff, which doubles after each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The exit code if the copy has ended, but the target's policies do not let it keep all messages.
+/// The exit code for a completed copy in which the target's policies exclude or discard some
+/// messages.
 const HAS_OMISSIONS: u8 = 3;
-/// A file in `--state-dir` that keeps this outcome for the run that completes an interrupted copy.
+/// A marker file in `--state-dir` that remembers omitted messages, so that a run that resumes an
+/// interrupted copy also reports them.
 const HAS_OMISSIONS_FILE: &str = "has-omissions";
 
-/// What all topics of a run share.
+/// The state shared by all topics of a `copy` run.
 struct Job {
     source: Cluster,
     target: Cluster,
     state_dir: PathBuf,
-    /// Other producers may use the target.
+    /// Whether `--append` is set, so that other producers may be using the target topics.
     appends: bool,
     is_backlog_only: bool,
     is_quiet: bool,
-    /// The target's policies keep some messages out, or discard them.
+    /// Whether the target's policies exclude or discard some of the messages.
     has_omissions: AtomicBool,
     /// The policies that a dry run would have set so far, by `OWNER/NAME`.
     planned: Mutex<BTreeMap<String, Value>>,
@@ -131,7 +135,8 @@ fn lock(dir: &Path) -> std::io::Result<File> {
     }
 }
 
-/// The topics to copy, and those that only get their messages once more: they were named, and never deleted.
+/// Returns two lists: the topics to copy in full, and the explicitly named topics that were never
+/// deleted from the target and only get their messages again.
 async fn choose(job: &Job, arguments: &CopyTopics) -> Result<(Vec<Pair>, Vec<Pair>), Failure> {
     let (mut topics, mut survivors) = (Vec::new(), Vec::new());
     for pair in plan::topics(&job.source, arguments).await? {
@@ -153,7 +158,7 @@ async fn choose(job: &Job, arguments: &CopyTopics) -> Result<(Vec<Pair>, Vec<Pai
     Ok((topics, survivors))
 }
 
-/// A topic that fails is reported and counted, and the others go on.
+/// Copies all topics. A failed topic is reported and counted, and the other topics continue.
 async fn copy_all(job: &Arc<Job>, arguments: &CopyTopics) -> Result<(), Failure> {
     let mut running = JoinSet::new();
     let (topics, survivors) = choose(job, arguments).await?;
@@ -223,7 +228,8 @@ impl Job {
         }
     }
 
-    /// Waits before another attempt, or gives the topic up when the pause has outgrown the operation timeout.
+    /// Waits for the backoff and returns `true`. Fails the topic instead if the error is permanent
+    /// or the backoff exceeds the operation timeout.
     async fn retry(&self, pair: &Pair, fault: &Fault, pause: &mut Duration) -> bool {
         if !fault.transient || *pause > self.source.timeout {
             self.fail(pair, fault);
@@ -261,19 +267,20 @@ impl Job {
     }
 
     fn warn(&self, topic: &impl std::fmt::Display, text: &str) {
-        // Names and the brokers' words must not steer the terminal.
+        // Strip control characters, so that topic names and broker messages cannot inject terminal
+        // escape sequences.
         let line = format!("{topic}: {text}").replace(char::is_control, " ");
         let _ = writeln!(std::io::stderr().lock(), "vela-client: {line}");
     }
 
-    /// Says what has changed in the target, or what would.
+    /// Prints a change that was made in the target, or would be made in a dry run.
     fn report(&self, subject: &impl std::fmt::Display, text: &str) {
         if !self.is_quiet {
             self.warn(subject, text);
         }
     }
 
-    /// Returns the number of messages.
+    /// Adds a group of entries to the progress counters, and returns their number of messages.
     fn count(&self, window: &[StoredEntry]) -> u64 {
         let mut progress = self.progress();
         let messages = window.iter().map(|it| u64::from(it.messages)).sum();

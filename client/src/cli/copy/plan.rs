@@ -11,19 +11,20 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// Beginnings of the names of topics that Pulsar keeps for itself in a namespace.
+/// Name prefixes of Pulsar's system topics in a namespace.
 const SYSTEM_TOPICS: [&str; 2] = ["__change_events", "__transaction_"];
 
-/// A topic of the source, and its name in the target.
+/// A source topic and the corresponding target topic.
 #[derive(Clone)]
 pub(super) struct Pair {
     pub(super) from: TopicName,
     pub(super) to: TopicName,
-    /// The source is a backup of the very topic that the target has, so only messages are copied.
+    /// Whether the source is a backup of the very topic that still exists in the target. Only
+    /// messages are then copied.
     pub(super) has_survived: bool,
 }
 
-/// The topics that the arguments name, each once.
+/// Returns the topics selected by the arguments, without duplicates.
 pub(super) async fn topics(
     source: &Cluster,
     arguments: &CopyTopics,
@@ -77,7 +78,7 @@ pub(super) async fn topics(
     Ok(pairs.into_values().collect())
 }
 
-/// The scalable topics of a namespace, which no list of its persistent topics has.
+/// Lists the scalable topics of a namespace, which the list of persistent topics omits.
 pub(super) async fn scalable_topics(source: &Cluster, namespace: &str) -> Result<Vec<String>> {
     let names = source
         .get_if_served(&format!("scalable/{namespace}"))
@@ -101,7 +102,8 @@ pub(super) async fn partitions(cluster: &Cluster, topic: &TopicName) -> Result<u
     }
 }
 
-/// Whether the source is a backup of the very topic that the target has.
+/// Returns whether the source is a backup of the very topic that the target has, by comparing their
+/// creation times.
 pub(super) async fn has_survived(source: &Cluster, target: &Cluster, pair: &Pair) -> Result<bool> {
     let is_partitioned = partitions(source, &pair.from).await? > 0;
     let created = async |cluster: &Cluster, topic: &TopicName| {
@@ -117,7 +119,8 @@ pub(super) async fn has_survived(source: &Cluster, target: &Cluster, pair: &Pair
     Ok(time > Some(0) && time == created(target, &pair.to).await?)
 }
 
-/// Creates a topic in the target with the source's partitions and properties. Returns its partitions, or else itself.
+/// Creates the target topic with the source's partition count and properties. Returns its
+/// partitions, or the topic itself if it is not partitioned.
 pub(super) async fn create(job: &Job, pair: &Pair) -> Result<Vec<Pair>> {
     let Job { source, target, .. } = job;
     let (from, to) = (pair.from.rest_path(), pair.to.rest_path());
@@ -151,7 +154,7 @@ pub(super) async fn create(job: &Job, pair: &Pair) -> Result<Vec<Pair>> {
     }
     let properties: Option<Map<String, Value>> = source.get(&format!("{from}/properties")).await?;
     let mut properties = properties.unwrap_or_default();
-    // Pulsar keeps the epoch of exclusive producers among them.
+    // Pulsar stores the epoch of exclusive producers as a topic property, which must not be copied.
     properties.remove("pulsar.topic.epoch");
     if job.appends {
         let newer: Value = target

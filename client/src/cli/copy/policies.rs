@@ -1,7 +1,8 @@
-//! `--with-policies`: tenants, namespaces, policies and permissions.
+//! Copies tenants, namespaces, policies and permissions for `--with-policies`.
 //!
-//! Only retention, and a topic's TTL and quotas that are looser than the target's, are set before the messages. Rates and
-//! stricter limits would apply to the copy.
+//! Only retention, and topic TTLs and quotas that are looser than the target's, are set before the
+//! messages are copied. Rate limits and stricter limits are set afterwards, because they would
+//! restrict the copy itself.
 
 use super::Job;
 use super::args::CopyTopics;
@@ -16,7 +17,8 @@ use serde_json::{Value, json};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The routes of namespaces and topics alike. Each takes what it answers.
+/// The policy routes that exist for both namespaces and topics. Each accepts in a request the same
+/// JSON that it returns.
 const OF_BOTH: &str = "messageTTL subscriptionExpirationTime inactiveTopicPolicies compactionThreshold publishRate \
     dispatchRate subscriptionDispatchRate replicatorDispatchRate subscribeRate maxConsumersPerSubscription \
     maxSubscriptionsPerTopic delayedDelivery autoSubscriptionCreation subscriptionTypesEnabled \
@@ -27,10 +29,10 @@ const OF_NAMESPACES: &str = "maxProducersPerTopic maxConsumersPerTopic maxUnacke
 const OF_TOPICS: &str = "maxProducers maxConsumers maxUnackedMessagesOnConsumer maxUnackedMessagesOnSubscription \
     maxMessageSize deduplicationEnabled";
 
-/// Actions by role, or roles by subscription.
+/// Permissions: the actions of each role, or the roles of each subscription.
 type Grants = BTreeMap<String, BTreeSet<String>>;
 
-/// Whether this is what a route answers if nobody has set its policy.
+/// Returns whether `value` is what the route returns when its policy is not set.
 fn is_unset(route: &str, value: &Value) -> bool {
     let own = match route {
         "encryptionRequired" | "schemaValidationEnforced" => json!(false),
@@ -43,16 +45,17 @@ fn is_unset(route: &str, value: &Value) -> bool {
     [own, Value::Null, json!([]), json!({})].contains(value)
 }
 
-/// A namespace or a topic, by its paths in both admin APIs.
+/// A namespace or topic whose policies are copied, with its admin API paths in the source and the
+/// target.
 struct Owner<'a> {
     job: &'a Job,
     from: String,
     to: String,
     is_topic: bool,
-    /// The copied topics to which its policies apply, by their names in the target.
+    /// The target names of the copied topics to which these policies apply.
     topics: Vec<TopicName>,
     is_before_messages: bool,
-    /// The topic had messages in the target before this run.
+    /// Whether the target topic already had messages before this run.
     has_newer_messages: bool,
 }
 
@@ -112,7 +115,8 @@ impl<'a> Owner<'a> {
         Ok(())
     }
 
-    /// Pulsar applies a topic's policy some time after it has answered, so another `stored` value is no failure.
+    /// Reports a policy change. Pulsar applies topic policies asynchronously, so a `stored` value
+    /// that differs from `sent` is not a failure.
     fn report(&self, name: &str, before: &Value, sent: &Value, stored: &Value) {
         let show = |it: &Value| {
             if it.is_null() {
@@ -132,7 +136,8 @@ impl<'a> Owner<'a> {
         self.job.report(&self.to, &text);
     }
 
-    /// In a topic that is in use, an old policy must neither replace a newer one nor hit the messages that wait.
+    /// Returns whether a policy may be set in the target. For a topic in use, an old policy must
+    /// not replace a newer one or affect the existing backlog.
     async fn may_replace(&self, name: &str, current: &Value, value: &Value) -> Result<bool> {
         if current == value
             || self
@@ -178,7 +183,8 @@ impl<'a> Owner<'a> {
         Ok(false)
     }
 
-    /// A topic or partition on whose backlog this TTL or quota would act at once.
+    /// Returns a target topic or partition whose backlog already exceeds the given TTL or quota, if
+    /// any.
     async fn exceeding_topic(&self, name: &str, value: &Value) -> Result<Option<TopicName>> {
         let (target, is_size) = (&self.job.target, name == BY_SIZE);
         let limit = match name {
@@ -208,7 +214,8 @@ impl<'a> Owner<'a> {
         Ok(None)
     }
 
-    /// The partitions of its topics in the target, and the topics that have none.
+    /// Returns the target partitions of the affected topics. A non-partitioned topic is returned as
+    /// itself.
     async fn partitions(&self) -> Result<Vec<TopicName>> {
         let mut all = Vec::new();
         for topic in &self.topics {
@@ -220,7 +227,8 @@ impl<'a> Owner<'a> {
         Ok(all)
     }
 
-    /// A topic that its own list kept out of some of the target's regions must stay out of them.
+    /// Preserves a topic-level list of replication clusters that excludes some of the target's
+    /// clusters.
     async fn confine(&self, pair: &Pair) -> Result<()> {
         let own = self
             .job
@@ -250,7 +258,7 @@ impl<'a> Owner<'a> {
         } else {
             OF_NAMESPACES
         };
-        // Checking a quota may need a reader, which other policies restrict.
+        // Quotas come first: checking a quota may need a reader, which other policies can restrict.
         self.copy_quotas().await?;
         for route in OF_BOTH.split(' ').chain(own.split(' ')) {
             self.copy_policy(route).await?;
@@ -299,7 +307,8 @@ impl<'a> Owner<'a> {
             .unwrap_or_default())
     }
 
-    /// Those of the target, without what a topic inherits. Only the namespace's document tells the two apart.
+    /// Returns the grants set directly on the target, without inherited grants. For a topic, only
+    /// the namespace's policy document distinguishes the two.
     async fn own_grants(&self, route: &str) -> Result<Grants> {
         let target = &self.job.target;
         let Some(topic) = self.topics.first().filter(|_| self.is_topic) else {
@@ -327,7 +336,7 @@ impl<'a> Owner<'a> {
             }
             let (subject, value) = (format!("{route} of {name:?}"), json!(own));
             let current = json!(self.own_grants(route).await?.get(&name));
-            // An empty list is a decision too.
+            // An empty list in the target was set deliberately, so it is not overwritten.
             if (self.job.appends && current == json!([]))
                 || !self.may_replace(&subject, &current, &value).await?
             {
@@ -397,7 +406,8 @@ impl<'a> Policies<'a> {
                 job.target.create(&namespace.to, &Value::Null).await?;
                 job.report(&namespace.to, "absent -> created");
             }
-            // A namespace that is in use must not get back a permission that was revoked.
+            // An existing namespace that is in use is left unchanged, so that revoked permissions
+            // are not restored.
             if !job.appends || is_missing || created.exists() {
                 namespace.copy_policy("retention").await?;
                 this.namespaces.push(namespace);
@@ -433,12 +443,14 @@ impl<'a> Policies<'a> {
         topic.copy_quotas().await
     }
 
-    /// Sets all the rest, if the messages are there. What restricts a role is set before its grants.
+    /// Sets the remaining policies and permissions, if all messages were copied. Policies that
+    /// restrict roles are set before the grants.
     pub(super) async fn finish(self, topics: &[Pair]) -> Result<()> {
         if !self.is_wanted || self.job.progress().failed > 0 {
             return Ok(());
         }
-        // A namespace's TTL or quota acts at once, so the topics that override it come first.
+        // A namespace's TTL or quota takes effect immediately, so set the topic-level overrides
+        // first.
         for pair in topics {
             let mut topic = Owner::topic(self.job, pair);
             topic.has_newer_messages = self.with_newer_messages.contains(&topic.to);
@@ -455,7 +467,8 @@ impl<'a> Policies<'a> {
                 namespace.copy_grants(route, &Grants::new()).await?;
             }
         }
-        // A topic shows the grants of its namespace too.
+        // A topic's permissions include those inherited from its namespace, which must not be
+        // copied to the topic.
         let mut inherited = BTreeMap::new();
         for pair in topics {
             let copy = async {
@@ -477,7 +490,8 @@ impl<'a> Policies<'a> {
     }
 }
 
-/// Creates the tenant of a namespace, with the admins of the source's, unless it exists.
+/// Creates a namespace's tenant in the target with the source tenant's admin roles, unless it
+/// exists.
 async fn create_tenant(Job { source, target, .. }: &Job, from: &str, to: &str) -> Result<()> {
     let [from, to] =
         [from, to].map(|it| format!("tenants/{}", it.split('/').next().unwrap_or_default()));

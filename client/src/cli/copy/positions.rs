@@ -1,10 +1,10 @@
-//! Which entry of the target is the copy of which entry of the source.
+//! Maps the positions of source entries to the positions of their copies in the target.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use vela_proto::MessageIdData;
 
-/// Ledger and entry. Entry -1 is the place before a ledger's first entry.
+/// A ledger id and an entry id. Entry -1 is the position before a ledger's first entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Position(pub(super) i64, pub(super) i64);
 
@@ -19,7 +19,7 @@ impl Position {
         crate::MessageId::entry(self.0.cast_unsigned(), self.1.cast_unsigned()).to_data()
     }
 
-    /// From `LEDGER:ENTRY`.
+    /// Parses `LEDGER:ENTRY`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (ledger, entry) = text.trim().split_once(':')?;
         Some(Self(ledger.parse().ok()?, entry.parse().ok()?))
@@ -40,7 +40,7 @@ impl fmt::Display for Position {
     }
 }
 
-/// Entries that are consecutive on both sides.
+/// A range of entries that are consecutive in both the source and the target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Run {
     pub(super) source: Position,
@@ -49,7 +49,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// How many of its entries are at or before a position of the source.
+    /// Returns how many entries of this range are at or before the source position `at`.
     fn through(&self, at: Position) -> i64 {
         if at < self.source {
             0
@@ -61,7 +61,8 @@ impl Run {
     }
 }
 
-/// Runs in ascending order: about one for each ledger of either side.
+/// The mapping from source to target positions, as ascending ranges. There is about one range per
+/// source or target ledger.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Positions(pub(super) Vec<Run>);
 
@@ -92,7 +93,7 @@ impl Positions {
             .map_or(Position::EARLIEST, |run| run.target.plus(run.entries - 1))
     }
 
-    /// The copy of the last entry at or before a position of the source.
+    /// Returns the target position of the last copied entry at or before the source position `at`.
     pub(super) fn at_or_before(&self, at: Position) -> Option<Position> {
         let run = self.0.get(
             self.0
@@ -102,7 +103,8 @@ impl Positions {
         Some(run.target.plus(run.through(at) - 1))
     }
 
-    /// The copies of the entries behind `after`, up to and including `last`.
+    /// Returns the target positions of the source entries after `after`, up to and including
+    /// `last`.
     pub(super) fn between(
         &self,
         after: Position,

@@ -1,7 +1,9 @@
-//! Keeps a copy within the target's backlog quotas, which would block its producers or evict their messages.
+//! Keeps a copy within the target's backlog quotas, which would otherwise block the target's
+//! producers or evict their messages.
 //!
-//! A quota counts everything after the first unacknowledged entry. So *history*, the entries that all subscriptions of
-//! the source have acknowledged, counts too as soon as one message of the target waits in front of it.
+//! A quota counts everything after the first unacknowledged entry. So *history*, meaning the
+//! entries that all source subscriptions have acknowledged, also counts as soon as an
+//! unacknowledged target message precedes it.
 
 use super::lifetimes::effective;
 use super::plan::Pair;
@@ -18,25 +20,29 @@ use vela_codec::entry::Entry;
 
 pub(super) const BY_SIZE: &str = "destination_storage";
 pub(super) const BY_AGE: &str = "message_age";
-/// An upper bound of what the target adds to an entry: its timestamp, its index, and the mark that keeps it in its region.
+/// Upper bound in bytes of the metadata that the target adds to an entry: a timestamp, an index,
+/// and the marker that prevents its replication.
 const ENTRY_GROWTH: u64 = 40;
 
-/// The limits of one topic or partition of the target.
+/// The backlog limits of one target topic or partition.
 #[derive(Default)]
 pub(super) struct Quotas {
-    /// Bytes.
+    /// The backlog size limit in bytes.
     size: Option<u64>,
     /// The age in seconds at which the target refuses producers.
     blocking_age: Option<u64>,
-    /// The age in seconds at which it discards messages.
+    /// The age in seconds at which the target discards messages.
     expiring_age: Option<u64>,
-    /// A start of the target's backlog, and the bytes before it in its ledger.
+    /// A cached measurement: a start position of the target's backlog, and the number of bytes that
+    /// precede it in its ledger.
     measured: Option<(Position, u64)>,
-    /// The bytes of the source's backlog, for which history must leave room, and the position after which it begins.
+    /// The size in bytes and the start position of the source's backlog. Already acknowledged
+    /// entries may only be copied if this much quota remains.
     reserved: Option<(u64, Position)>,
 }
 
-/// The bytes of the entries after a position. It stops reading once there are `enough`.
+/// Reads the entries after a position and returns their total size. Stops once the size reaches
+/// `enough`.
 async fn measure(
     cluster: &Cluster,
     topic: &TopicName,
@@ -53,7 +59,7 @@ async fn measure(
     Ok(bytes)
 }
 
-/// The age in seconds of the first entry after a position; 0 if there is none.
+/// Returns the age in seconds of the first entry after a position, or 0 if there is no such entry.
 pub(super) async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -> Result<u64> {
     let mut reader = EntryReader::open(cluster, topic, after, false).await?;
     let first = reader.next().await?;
@@ -61,7 +67,7 @@ pub(super) async fn age(cluster: &Cluster, topic: &TopicName, after: Position) -
     first.as_ref().map_or(Ok(0), age_of)
 }
 
-/// Whether an entry after a position is younger than so many seconds.
+/// Returns whether any entry after a position is younger than `seconds`, or is delayed.
 async fn has_younger(
     cluster: &Cluster,
     topic: &TopicName,
@@ -94,7 +100,8 @@ fn age_of(entry: &StoredEntry) -> Result<u64> {
     }))
 }
 
-/// Whether a topic's backlog has reached a limit in bytes or in seconds.
+/// Returns whether a topic's backlog has reached `limit`, which is in bytes if `is_size` is set and
+/// otherwise in seconds.
 pub(super) async fn is_exceeded(
     cluster: &Cluster,
     topic: &TopicName,
@@ -129,12 +136,14 @@ fn show_age(seconds: u64) -> humantime::FormattedDuration {
     humantime::format_duration(Duration::from_secs(seconds))
 }
 
-/// A copy leaves a tenth of a quota to the topic's producers.
+/// Returns the part of a quota that the copy may use. A tenth is left for the topic's own
+/// producers.
 fn usable(limit: u64) -> u64 {
     limit - limit / 10
 }
 
-/// Whether the target has, or may get at any moment, a message that the copy does not acknowledge.
+/// Returns whether the target has, or may get at any moment, an unacknowledged message that does
+/// not come from the copy.
 fn is_in_use(source: &Snapshot, target: &Snapshot) -> bool {
     let is_foreign = |it: &Value| it.get("producerName").is_none_or(|name| name != NAME);
     let mut names = target.stats.subscriptions.keys();
@@ -167,17 +176,20 @@ impl Quotas {
         })
     }
 
-    /// Whether acknowledged entries must not pile up in the target.
+    /// Returns whether the target has a size quota or a producer-blocking age quota, so that the
+    /// copy must acknowledge entries as it proceeds.
     pub(super) fn is_limited(&self) -> bool {
         self.size.is_some() || self.blocking_age.is_some()
     }
 
-    /// The bytes that may be sent before they are acknowledged. They fit into the part of the quota that stays free.
+    /// Returns how many bytes may be sent before they are acknowledged. This amount fits into the
+    /// reserved tenth of the quota.
     pub(super) fn window_bytes(&self) -> u64 {
         self.size.map_or(u64::MAX, |limit| limit / 20)
     }
 
-    /// Fails if the source's backlog after `copied` cannot be added to the target. Returns whether history can.
+    /// Fails if the source's backlog after `copied` does not fit into the target. Returns whether
+    /// the already acknowledged entries fit too.
     pub(super) async fn admit(
         &mut self,
         job: &Job,
@@ -211,7 +223,8 @@ impl Quotas {
         };
         let everything = source.internal.bytes_after(copied).saturating_mul(2);
         let room = self.room(job, pair, (target, start), everything).await?;
-        // With twice the room, the entries fit even after they have grown, and need not be read twice.
+        // If twice their size fits, the entries fit even with the metadata that the target adds,
+        // and need not be measured.
         if everything <= room {
             return Ok(takes_history);
         }
@@ -235,7 +248,8 @@ impl Quotas {
         Ok(takes_history)
     }
 
-    /// Copies keep their publish times.
+    /// Checks the age of the source's backlog against the target's age limits, which apply because
+    /// copied entries keep their publish times.
     async fn check_age(&self, job: &Job, pair: &Pair, backlog: Position) -> Result<()> {
         if self.blocking_age.is_none() && self.expiring_age.is_none() {
             return Ok(());
@@ -268,7 +282,8 @@ impl Quotas {
         Ok(())
     }
 
-    /// Fails if the target's producers have taken the room of a window, which has so many bytes and ends at `last`.
+    /// Fails if the target's producers have used up the quota needed for the next group of entries,
+    /// which has `bytes` bytes and ends at `last`.
     pub(super) async fn check_window(
         &mut self,
         job: &Job,
@@ -299,8 +314,9 @@ impl Quotas {
         }
     }
 
-    /// A lower bound of the bytes that can be added to a backlog. Statistics only estimate a backlog's size, so the
-    /// backlog is read if their upper bound leaves less than is `wanted`.
+    /// Returns a lower bound of the bytes that can be added to the target's backlog. Statistics
+    /// only estimate its size, so the backlog is read and measured if their upper bound leaves less
+    /// than `wanted`.
     async fn room(
         &mut self,
         job: &Job,

@@ -1,4 +1,4 @@
-//! Reads the entries of a topic as they are stored, up to the one that was the last when reading began.
+//! Reads a topic's raw entries, up to the entry that was the last when reading began.
 
 use super::link::{ID, Link};
 use super::positions::Position;
@@ -15,16 +15,17 @@ use vela_proto::command_ack::AckType;
 use vela_proto::command_subscribe::SubType;
 use vela_proto::{BaseCommand, CommandFlow, CommandSubscribe, MessageMetadata};
 
-/// Messages that the broker may send ahead. They wait in the socket, not in this program.
+/// Number of FLOW permits. Prefetched messages wait in the socket, not in this program's memory.
 const PERMITS: u32 = 10_000;
-/// The same on a Shared subscription, where they wait in this program until their order is certain.
+/// Number of FLOW permits on a Shared subscription, where prefetched entries are buffered in memory
+/// until their order is certain.
 const SHARED_PERMITS: u32 = 64;
-/// After so much silence the broker is asked whether anything is left.
+/// If no frame arrives for this long, the reader asks the broker whether any entries remain.
 const SILENCE: Duration = Duration::from_secs(1);
 
 pub(super) struct StoredEntry {
     pub(super) position: Position,
-    /// Checksum, metadata and payload.
+    /// The entry's raw bytes: checksum, metadata and payload.
     pub(super) data: Bytes,
     pub(super) messages: u32,
     pub(super) is_chunk: bool,
@@ -71,22 +72,24 @@ impl StoredEntry {
 
 pub(super) struct EntryReader<'a> {
     link: Link<'a>,
-    /// Everything up to here has been read.
+    /// The position up to which all entries have been read.
     read: Position,
     /// The last entry to read; `None` if the topic has none.
     pub(super) last: Option<Position>,
     compacted: bool,
     permits: u32,
     used_permits: u32,
-    /// The topic allows only Shared or Key_Shared subscriptions, which hold delayed messages back.
+    /// Whether the topic allows only Shared or Key_Shared subscriptions, which hold back delayed
+    /// messages and so deliver out of order.
     is_shared: bool,
-    /// With such a subscription: the entries that have arrived, and the position up to which none is missing.
+    /// For Shared and Key_Shared subscriptions: the buffered entries. `complete` is the position up
+    /// to which no entry is missing.
     arrived: BTreeMap<Position, StoredEntry>,
     complete: Position,
 }
 
 impl<'a> EntryReader<'a> {
-    /// A reader of the entries behind `after`. It leaves no subscription behind.
+    /// Opens a reader for the entries after `after`, using a non-durable subscription.
     pub(super) async fn open(
         cluster: &'a Cluster,
         topic: &'a TopicName,
@@ -94,7 +97,8 @@ impl<'a> EntryReader<'a> {
         compacted: bool,
     ) -> Result<Self> {
         let mut link = Link::open(cluster, topic).await?;
-        // A broker moves a start that is no longer in the log to the log's first entry, past the compacted view.
+        // The broker moves a start position that is no longer in the log to the log's first entry,
+        // which would skip the compacted view.
         let start = if compacted { Position::EARLIEST } else { after };
         let subscribe = CommandSubscribe {
             subscription: format!("{}-{:016x}", super::NAME, cluster.client.shared().draw()),
@@ -130,7 +134,7 @@ impl<'a> EntryReader<'a> {
         Some(self.read) >= self.last
     }
 
-    /// When this returns, the reader no longer counts towards the topic's limits.
+    /// Closes the consumer. Afterwards the reader no longer counts towards the topic's limits.
     pub(super) async fn close(mut self) -> Result<()> {
         self.link.close_consumer().await
     }
@@ -177,7 +181,8 @@ impl<'a> EntryReader<'a> {
         Ok(None)
     }
 
-    /// Each entry is acknowledged when it arrives, so the cursor stops in front of the first one that is held back.
+    /// Returns the next entry in order from a Shared subscription. Each entry is acknowledged on
+    /// arrival, so the cursor stops before the first entry that the broker holds back.
     async fn next_of_shared(&mut self) -> Result<Option<StoredEntry>> {
         let (cluster, begun) = (self.link.cluster, Instant::now());
         while !self.is_done() {
@@ -240,8 +245,9 @@ impl<'a> EntryReader<'a> {
         }
     }
 
-    /// The last entries may never come: deleted meanwhile, or of an aborted transaction. The broker moves the cursor
-    /// over those once everything before them is acknowledged. The cursor says nothing about a compacted view.
+    /// Requests the cursor's position, because the last entries may never arrive if they were
+    /// deleted or belong to an aborted transaction. The broker moves the cursor past such entries
+    /// once all earlier entries are acknowledged. This does not work for a compacted view.
     fn ask_what_is_left(&mut self) {
         if self.compacted {
             return;

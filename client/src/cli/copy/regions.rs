@@ -14,10 +14,12 @@ const NOWHERE: &str = "__local__";
 pub(super) enum Regions {
     /// No other region of the target has received the originals.
     Unrelated,
-    /// The regions keep what they have received, so each needs only the entries after its replicator's position.
+    /// The other regions still have the entries that they received, so each needs only the entries
+    /// after its replicator's position.
     Kept(Vec<(String, Position)>),
-    /// The topic was never deleted. Clearing a replicated subscription has cleared it in all regions, so they need the
-    /// entries after its position, if there is such a subscription.
+    /// The topic was never deleted. Clearing a replicated subscription's backlog cleared it in all
+    /// regions, so they need the entries after that subscription's position, if such a subscription
+    /// exists.
     Cleared(Option<Position>),
 }
 
@@ -42,8 +44,9 @@ impl Regions {
         })
     }
 
-    /// Makes the entry a message of the target's own region. With the origin of its original, an acknowledgment of
-    /// either message would apply to both.
+    /// Rewrites the entry as a message that originates in the target's region, and sets the regions
+    /// to replicate it to. If it kept the original's origin, acknowledging either message would
+    /// acknowledge both.
     pub(super) fn address(&self, stored: &mut StoredEntry) -> Result<()> {
         let entry = Entry::parse(&stored.data).map_err(Fault::permanent)?;
         let is_replica = entry

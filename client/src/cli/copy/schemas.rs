@@ -1,4 +1,4 @@
-//! Copies the schemas of a topic, whose versions may get other numbers in the target.
+//! Copies the schemas of a topic. Their version numbers may differ in the target.
 
 use super::link::{ID, Link};
 use super::reader::StoredEntry;
@@ -30,7 +30,7 @@ impl Schemas {
         loop {
             let (schema, version) = match source.client.schema(topic.as_str(), wanted.clone()).await
             {
-                // Pulsar shows a deletion as a version without a type.
+                // Pulsar represents a schema deletion as a version without a type.
                 Ok((schema, _)) if schema.kind == SchemaType::None => break,
                 Ok((schema, version)) => (schema.to_proto(), wanted.unwrap_or(version)),
                 Err(Error::Broker {
@@ -60,8 +60,9 @@ impl Schemas {
         Ok(schemas)
     }
 
-    /// Changes what only the source would understand: the number of the schema version, and the id of a committed
-    /// transaction. A version that was deleted is left out, for its number may mean another schema in the target.
+    /// Rewrites an entry's source-specific metadata: translates the schema version and removes the
+    /// id of a committed transaction. A deleted schema version is removed, because its number may
+    /// denote another schema in the target.
     pub(super) fn translate(&self, stored: &mut StoredEntry) -> Result<()> {
         let before = stored
             .schema_version

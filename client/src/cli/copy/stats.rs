@@ -1,4 +1,4 @@
-//! What the admin API says about one topic or partition.
+//! The admin API's `stats` and `internalStats` of one topic or partition.
 
 use super::positions::Position;
 use super::subscriptions::{COMPACTION, Cursor, cursor_name};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Stats {
-    /// Only the durable subscriptions of applications.
+    /// The statistics of the durable subscriptions, excluding the compaction subscription.
     pub(super) subscriptions: BTreeMap<String, Value>,
     #[serde(default)]
     pub(super) publishers: Vec<Value>,
@@ -46,13 +46,14 @@ impl InternalStats {
             .await
     }
 
-    /// Of a compacted topic, the start of its log. What is before that, only the compacted view has.
+    /// For a compacted topic, returns the start of its log. Earlier entries exist only in the
+    /// compacted view.
     pub(super) fn compacted_before(&self) -> Option<Position> {
         let start = Position(self.ledgers.first()?.ledger_id, -1);
         self.cursors.contains_key(COMPACTION).then_some(start)
     }
 
-    /// An upper bound of the log's bytes after a position, which counts whole ledgers.
+    /// Returns an upper bound of the log's size in bytes after a position, counting whole ledgers.
     pub(super) fn bytes_after(&self, position: Position) -> u64 {
         if Position::parse(&self.last_confirmed_entry).is_some_and(|last| last <= position) {
             return 0;
@@ -62,7 +63,8 @@ impl InternalStats {
             .saturating_sub(passed.map(|it| it.size).sum())
     }
 
-    /// The clusters to which the topic is replicated, and the last entry that each has confirmed.
+    /// Returns the clusters to which the topic is replicated, each with the last entry that it has
+    /// confirmed.
     pub(super) fn replicators(&self) -> impl Iterator<Item = (&str, Position)> {
         self.cursors
             .iter()
@@ -70,7 +72,8 @@ impl InternalStats {
     }
 }
 
-/// The default is a topic without entries and subscriptions.
+/// A topic's statistics and internal statistics. The default value represents a topic without
+/// entries or subscriptions.
 #[derive(Default)]
 pub(super) struct Snapshot {
     pub(super) stats: Stats,
@@ -78,7 +81,7 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// `None` if the topic does not exist.
+    /// Fetches a topic's statistics. Returns `None` if the topic does not exist.
     pub(super) async fn read(cluster: &Cluster, topic: &TopicName) -> Result<Option<Self>> {
         let Some(mut stats) = cluster
             .get::<Stats>(&format!("{}/stats", topic.rest_path()))
@@ -94,7 +97,8 @@ impl Snapshot {
         Ok(internal.map(|internal| Self { stats, internal }))
     }
 
-    /// The lowest mark-delete position of the subscriptions whose statistics pass a filter.
+    /// Returns the lowest mark-delete position among the subscriptions whose statistics match
+    /// `filter`.
     pub(super) fn slowest(&self, filter: impl Fn(&Value) -> bool) -> Option<Position> {
         let subscriptions = self.stats.subscriptions.iter().filter(|it| filter(it.1));
         let cursors = subscriptions.map(|(name, _)| self.internal.cursors.get(&cursor_name(name)));
@@ -103,7 +107,7 @@ impl Snapshot {
             .min()
     }
 
-    /// The position after which backlog quotas count all entries, acknowledged or not.
+    /// Returns the position after which backlog quotas count all entries, acknowledged or not.
     pub(super) fn backlog_start(&self) -> Option<Position> {
         self.internal
             .replicators()
@@ -112,7 +116,7 @@ impl Snapshot {
             .min()
     }
 
-    /// The unacknowledged entries of a subscription.
+    /// Returns a subscription's number of unacknowledged entries.
     pub(super) fn backlog(&self, subscription: &str) -> Option<u64> {
         self.stats
             .subscriptions
@@ -122,7 +126,7 @@ impl Snapshot {
     }
 }
 
-/// Takes the statistics of a subscription.
+/// Returns whether a subscription's statistics mark it as a replicated subscription.
 pub(super) fn is_replicated(stats: &Value) -> bool {
     stats
         .get("isReplicated")

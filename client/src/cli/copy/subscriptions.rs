@@ -1,4 +1,4 @@
-//! Copies the durable subscriptions of a topic and what they have acknowledged.
+//! Copies the durable subscriptions of a topic and their acknowledgment state.
 
 use super::Job;
 use super::link::Link;
@@ -17,7 +17,7 @@ use vela_proto::command_subscribe::SubType;
 
 /// The broker's own subscription on a compacted topic.
 pub(super) const COMPACTION: &str = "__compaction";
-/// Entries in one ACK.
+/// Maximum number of entries in one ACK.
 const ACK_ENTRIES: usize = 1000;
 const UNLISTED: &str =
     "has more acknowledged ranges than the source lists: the others are delivered again";
@@ -36,7 +36,8 @@ impl Cursor {
     }
 }
 
-/// The ranges of `[(1:2..1:5],(1:7..2:3]]`, each open below and closed above; `None` for what is not a range.
+/// Parses ranges such as `[(1:2..1:5],(1:7..2:3]]`, each with an exclusive start and an inclusive
+/// end. Yields `None` for an item that is not a range.
 pub(super) fn ranges(text: &str) -> impl Iterator<Item = Option<(Position, Position)>> {
     let items = text.trim_matches(['[', ']']).split_terminator(',');
     items.map(|item| {
@@ -49,7 +50,8 @@ pub(super) fn ranges(text: &str) -> impl Iterator<Item = Option<(Position, Posit
     })
 }
 
-/// The name of a subscription's cursor: encoded as in an HTML form.
+/// Returns the name of a subscription's cursor, which is the subscription name in HTML form
+/// encoding.
 pub(super) fn cursor_name(subscription: &str) -> String {
     percent_encode(subscription)
         .replace("%20", "+")
@@ -57,7 +59,8 @@ pub(super) fn cursor_name(subscription: &str) -> String {
         .replace('~', "%7E")
 }
 
-/// The admin API decodes the name of a subscription twice.
+/// Returns a subscription's admin API path. The name is encoded twice, because the admin API
+/// decodes it twice.
 fn path(topic: &TopicName, name: &str) -> String {
     format!(
         "{}/subscription/{}",
@@ -82,7 +85,8 @@ pub(super) async fn create(
                 .await?;
             continue;
         };
-        // A consumer that creates a deleted subscription again does not know what an operator had set.
+        // A consumer may have recreated the deleted subscription without the replication flag that
+        // an operator had set.
         if job.appends && !pair.has_survived && replicated && !is_replicated(existing) {
             job.target
                 .post(
@@ -99,7 +103,8 @@ pub(super) async fn create(
     Ok(())
 }
 
-/// Without this the target would delete the last value of a key once the other subscriptions have passed it.
+/// Creates the compaction subscription in the target. Without it, the target would delete a key's
+/// last value once the other subscriptions have passed it.
 pub(super) async fn keep_until_compacted(target: &Cluster, to: &TopicName) -> Result<()> {
     let path = format!("{}/subscription/{COMPACTION}", to.rest_path());
     target
@@ -107,9 +112,10 @@ pub(super) async fn keep_until_compacted(target: &Cluster, to: &TopicName) -> Re
         .await
 }
 
-/// Acknowledges in the target what the cursor has acknowledged in the source, so the target's cursor never moves back.
-/// Entries up to `deleted` are acknowledged too: the source cannot deliver them, even if the cursor is before them, as
-/// it is in a topic that was deleted and created again. Returns warnings.
+/// Applies the source cursor's acknowledgments to the target subscription, so the target's cursor
+/// never moves back. Entries up to `deleted` are acknowledged too, because the source can no longer
+/// deliver them even if its cursor is before them, as in a topic that was deleted and recreated.
+/// Returns warnings.
 pub(super) async fn acknowledge(
     target: &mut Link<'_>,
     name: &str,
@@ -177,8 +183,9 @@ pub(super) async fn acknowledge(
     Ok(warnings)
 }
 
-/// [`acknowledge`] in a topic that is in use: it takes no consumer's place, and no message of another producer.
-/// It covers the entries after the source's position `done`.
+/// Like [`acknowledge`], but for a topic in use. It skips messages by id through the admin API, so
+/// it displaces no consumer and affects no other producer's messages. It covers the entries after
+/// the source position `done`.
 pub(super) async fn skip(
     target: &Cluster,
     to: &TopicName,

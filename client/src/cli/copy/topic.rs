@@ -1,4 +1,5 @@
-//! One attempt to copy one topic or partition. Every step can be repeated.
+//! One attempt to copy one topic or partition. Every step is idempotent, so a failed attempt can be
+//! retried.
 
 use super::Job;
 use super::journal::{Journal, Pending};
@@ -19,20 +20,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use vela_codec::checksum::crc32c;
 
-/// A window is the entries that are read, recorded and sent together. It ends at so many entries,
+/// Maximum number of entries in a window, the group of entries that is read, recorded and sent
+/// together.
 const WINDOW_ENTRIES: usize = 10_000;
-/// or bytes,
+/// Size in bytes at which a window of entries is complete.
 const WINDOW_BYTES: usize = 8 << 20;
-/// or after this time, so that the target's pings are answered while the source is slow.
+/// Maximum time spent reading one window of entries, so that the target's pings are answered even
+/// if the source is slow.
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 
 pub(super) struct Transfer<'a> {
     job: &'a Job,
     pair: &'a Pair,
     pub(super) journal: Journal,
-    /// Copied by all attempts of this run.
+    /// Number of messages copied by all attempts of this run.
     messages: u64,
-    /// Those that were printed.
+    /// The warnings already printed, so that retries do not repeat them.
     warnings: BTreeSet<String>,
 }
 
@@ -52,7 +55,7 @@ impl<'a> Transfer<'a> {
     pub(super) async fn run(&mut self) -> Result<()> {
         let (job, pair) = (self.job, self.pair);
         let Some(source) = Snapshot::read(&job.source, &pair.from).await? else {
-            // Pulsar makes a partition when it is first used, and deletes it when it is inactive.
+            // Pulsar creates a partition on first use, and deletes it when it is inactive.
             job.warn(&pair.from, "does not exist in the source");
             return Ok(());
         };
@@ -65,7 +68,8 @@ impl<'a> Transfer<'a> {
         let before = found.unwrap_or_default();
         let mut quotas = Quotas::read(job, &pair.to, &before).await?;
         let is_backlog_only = self.plan(&source, &before, &mut quotas).await?;
-        // Subscriptions come before entries: without them the target may delete entries as they arrive.
+        // Create the subscriptions first. Without them, the target may delete entries as they
+        // arrive.
         subscriptions::create(job, pair, &source, &before).await?;
         if job.target.is_dry_run {
             return self.rehearse(&source, is_backlog_only).await;
@@ -110,7 +114,8 @@ impl<'a> Transfer<'a> {
         let mut copied = self.journal.positions.last_source();
         let mut caught_up = None;
         if copied.is_entry() && quotas.is_limited() && !job.target.is_dry_run {
-            // What was acknowledged since the last attempt takes no room.
+            // Apply the acknowledgments made since the last attempt, which frees quota in the
+            // target.
             subscriptions::create(job, pair, source, before).await?;
             self.acknowledgments(source, Position::EARLIEST).await?;
             caught_up = Snapshot::read(&job.target, &pair.to).await?;
@@ -153,7 +158,7 @@ impl<'a> Transfer<'a> {
         Ok(true)
     }
 
-    /// Counts what a real run would send.
+    /// Performs a dry run: counts and reports the messages that would be sent.
     async fn rehearse(&mut self, source: &Snapshot, is_backlog_only: bool) -> Result<()> {
         let (mut messages, mut bytes) = (0, 0);
         for mut reader in self.readers(source, is_backlog_only).await? {
@@ -201,8 +206,8 @@ impl<'a> Transfer<'a> {
         }
     }
 
-    /// Brings the subscriptions of the target to where they are in the source now: consumers have gone on meanwhile.
-    /// The entries up to the source's position `done` may be left out.
+    /// Updates the target's subscriptions to the source's current state, since consumers may have
+    /// advanced during the copy. Entries up to the source position `done` may be skipped.
     async fn acknowledgments(&mut self, source: &Snapshot, done: Position) -> Result<()> {
         let to = &self.pair.to;
         let (cursors, deleted) = match self.internal_stats().await? {
@@ -234,7 +239,8 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// The position up to which the source has no entries any more, neither in its log nor in its compacted view.
+    /// Returns the position up to which the source has deleted all entries, from both its log and
+    /// its compacted view.
     async fn deleted_through(&self, stats: &InternalStats) -> Result<Position> {
         let positions = &self.journal.positions;
         let before_log = match stats.ledgers.first() {
@@ -266,14 +272,16 @@ impl<'a> Transfer<'a> {
         self.reconcile().await?;
         let regions = Regions::of(self.job, self.pair, snapshot).await?;
         let readers = self.readers(snapshot, is_backlog_only).await?;
-        // The readers' ends are fixed by now, so these are all the versions that their entries can name.
+        // The readers' end positions are fixed by now, so the schemas copied here cover every
+        // version that their entries can reference.
         let mut link = Link::open(target, to).await?;
         let schemas = Schemas::copy(source, from, &mut link).await?;
         if readers.iter().all(EntryReader::is_done) {
             return Ok(());
         }
         let mut writer = EntryWriter::open(link, schemas.newest.clone(), self.job.appends).await?;
-        // Only now can nothing else arrive, not even from an earlier attempt.
+        // Reconcile again. Only now that the producer is open can no more entries arrive, not even
+        // from an earlier attempt.
         let before = self.journal.positions.last_source();
         self.reconcile().await?;
         if self.journal.positions.last_source() != before {
@@ -316,8 +324,8 @@ impl<'a> Transfer<'a> {
         writer.close().await
     }
 
-    /// A reader silently skips ledgers that are deleted in front of it. Their keys may live on in the compacted view,
-    /// where the next attempt finds them.
+    /// Fails if the source has deleted ledgers ahead of the reader, which the reader would silently
+    /// skip. Their keys may remain in the compacted view, where the next attempt finds them.
     async fn check_not_overtaken(
         &self,
         opened: &InternalStats,
@@ -340,7 +348,8 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Readers of what is not copied yet: of entries that only the compacted view still has, then of the log.
+    /// Opens readers for the entries not yet copied: first for entries that exist only in the
+    /// compacted view, then for the log.
     async fn readers(
         &self,
         snapshot: &Snapshot,
@@ -369,9 +378,11 @@ impl<'a> Transfer<'a> {
         Ok(vec![compacted, log])
     }
 
-    /// Brings the journal up to date with the target. An entry there that the journal does not explain is an error.
+    /// Updates the progress journal from the entries at the end of the target. Fails if the target
+    /// has an entry that the journal does not account for.
     async fn reconcile(&mut self) -> Result<()> {
-        // Consumers may have taken what an earlier attempt has appended, so the target proves nothing.
+        // With `--append`, consumers may already have consumed entries of an earlier attempt, so
+        // the target's content is inconclusive.
         if self.job.appends {
             return Ok(());
         }
@@ -426,7 +437,8 @@ fn show_backlog(topic: &Snapshot, subscription: &str) -> String {
         .map_or_else(|| "absent".into(), |it| it.to_string())
 }
 
-/// Under a quota, a window also ends at `bytes_max`, and with the last entry that all subscriptions have acknowledged.
+/// Reads the next window (group) of entries. Under a quota, the window also ends at `bytes_max`,
+/// and at the last entry that all subscriptions have acknowledged.
 async fn read_window(
     reader: &mut EntryReader<'_>,
     schemas: &Schemas,

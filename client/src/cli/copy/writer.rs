@@ -1,4 +1,4 @@
-//! Publishes entries to the target as they are.
+//! Publishes raw entries to the target topic unchanged.
 
 use super::link::{ID, Link};
 use super::positions::{Position, Positions, Run};
@@ -12,7 +12,7 @@ use vela_proto::{
     ServerError,
 };
 
-/// Bytes of a SEND frame in front of its entry, at most.
+/// Maximum size in bytes of the part of a SEND frame that precedes the entry.
 const SEND_HEAD: usize = 64;
 
 pub(super) struct EntryWriter<'a> {
@@ -21,7 +21,8 @@ pub(super) struct EntryWriter<'a> {
 }
 
 impl<'a> EntryWriter<'a> {
-    /// Unless the copy appends, the producer is exclusive, so that the target has exactly what the journal says.
+    /// Creates the producer. Without `--append` it is exclusive, so that the target has exactly the
+    /// entries in the progress journal.
     pub(super) async fn open(
         mut link: Link<'a>,
         schema: Option<Schema>,
@@ -47,7 +48,8 @@ impl<'a> EntryWriter<'a> {
             Some(error) => busy.contains(&error.error()).then_some(None),
             None => command.producer_success.map(Some),
         });
-        // It may be that of the last attempt, which the broker is about to remove.
+        // The other producer may be from the previous attempt and about to be removed, so the error
+        // is transient.
         let opened = opened
             .await?
             .ok_or_else(|| Fault::transient("target: the topic has another producer"))?;
@@ -96,7 +98,8 @@ impl<'a> EntryWriter<'a> {
                 entry.position
             )));
         }
-        // Deduplication goes by the ids of the command. Those in the entry stay the original producer's.
+        // Deduplication uses the sequence ids in the SEND command. The entry's metadata keeps the
+        // original producer's ids.
         let sequence_id = self.next_sequence;
         self.next_sequence += u64::from(entry.messages);
         let send = Some(CommandSend {
@@ -117,7 +120,7 @@ impl<'a> EntryWriter<'a> {
         Ok(())
     }
 
-    /// When this returns, other producers are let in.
+    /// Closes the producer. Afterwards other producers can connect to the topic.
     pub(super) async fn close(mut self) -> Result<()> {
         let close_producer = Some(CommandCloseProducer {
             producer_id: ID,

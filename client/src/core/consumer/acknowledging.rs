@@ -1,4 +1,4 @@
-//! What the application acknowledges: of single messages, of batches, and of everything up to a message.
+//! Handles the application's acknowledgments: individual, within batches, and cumulative.
 
 use std::collections::BTreeSet;
 
@@ -9,13 +9,16 @@ use super::{Call, Consumer, ConsumerAnswer, EntryId, Nanos, State, Wire};
 use crate::{Error, MessageId};
 
 impl Consumer {
-    /// Acknowledges messages one by one. `call` is answered when the broker answered, or at once without `ack_receipt`.
+    /// Acknowledges messages individually. With `ack_receipt`, `call` completes when the broker
+    /// responds, and otherwise immediately.
     ///
-    /// A message that came in chunks is acknowledged with all its chunks, never with some: what is left of a message stays in the
-    /// subscription for ever. Which chunks it has is known of the messages this consumer delivered
-    /// ([`max_tracked_batches`](super::ConsumerConfig::max_tracked_batches)), and for a while after they were acknowledged. By another id,
-    /// one that was stored and read again by the next process, say, nothing is acknowledged yet: when the message comes to this consumer
-    /// it is acknowledged and not delivered. Until then it is not, wherever it comes to; with `ack_receipt` the call fails for it.
+    /// A chunked message is acknowledged with all its chunks or not at all, because leftover chunks
+    /// would stay in the subscription forever. The chunks are known for messages that this consumer
+    /// delivered (up to [`max_tracked_batches`](super::ConsumerConfig::max_tracked_batches)), and
+    /// for a while after their acknowledgment. For any other id, such as one stored by an earlier
+    /// process, nothing is sent yet: the message is acknowledged and skipped when it next arrives
+    /// at this consumer. Until then it stays unacknowledged and may be delivered elsewhere, and
+    /// with `ack_receipt` the call fails.
     pub fn acknowledge(
         &mut self,
         now: Nanos,
@@ -45,8 +48,9 @@ impl Consumer {
         self.acknowledged(now, call, wire);
     }
 
-    /// Acknowledges everything up to a message, itself included. Messages in chunks count by their last chunk: the chunks before it of a
-    /// message that ends behind it are not acknowledged, as long as that message is awaited or not acknowledged
+    /// Acknowledges all messages up to and including `id`. A chunked message is ordered by its last
+    /// chunk. If that chunk comes after `id`, the earlier chunks are excluded for as long as the
+    /// message is unacknowledged or still being reassembled
     /// ([`expire_incomplete_chunked_message`](super::ConsumerConfig::expire_incomplete_chunked_message)).
     pub fn acknowledge_cumulative(
         &mut self,
@@ -68,7 +72,8 @@ impl Consumer {
                     entry,
                     left: Some(left),
                 }),
-                // The batch has to wait for its last message; everything before it has not.
+                // The batch still has unacknowledged messages, so acknowledge only up to the
+                // previous entry.
                 Left::Some(_) => entry.entry.checked_sub(1).map(|before| Cumulative {
                     entry: EntryId {
                         ledger: entry.ledger,
@@ -82,7 +87,8 @@ impl Consumer {
             .as_ref()
             .is_some_and(|c| c.entry == entry && c.left.is_none());
         self.batches.forget_before(entry, whole);
-        // Of this message itself nothing is left out, though a copy of it may be on its way.
+        // None of this message's own chunks are excluded, even if a redelivered copy is being
+        // reassembled.
         let known = self.joined.get(entry).and_then(|chunks| chunks.first());
         let named = id
             .first_chunk
@@ -97,7 +103,7 @@ impl Consumer {
             self.ack_timeouts.remove_through(entry);
         }
         self.dead_letters.forget(id);
-        // A batch that is done is done as a whole.
+        // A fully acknowledged batch is acknowledged as a whole entry.
         let batch_index = if whole { -1 } else { id.batch_index };
         self.acks
             .add_cumulative(MessageId { batch_index, ..*id }, cumulative, left_out);
@@ -137,11 +143,12 @@ impl Consumer {
         (ids.is_empty() || !self.config.is_persistent()).then_some(Ok(()))
     }
 
-    /// Chunks before an entry whose messages end behind it, or are not whole yet.
+    /// Returns the chunks up to `entry` that belong to messages that end after it or are still
+    /// incomplete.
     pub(super) fn unended_before(&self, entry: EntryId) -> BTreeSet<EntryId> {
         let mut found = self.joined.ending_behind(entry);
         for chunks in self.chunks.begun_before(entry) {
-            // An earlier copy may have shown where it ends.
+            // An earlier delivery of the same message may have revealed its last chunk.
             if !self.joined.ends_by(chunks, entry) {
                 found.extend(chunks.iter().filter(|&&chunk| chunk <= entry));
             }
@@ -153,7 +160,8 @@ impl Consumer {
         Some((index_of(id)?, u32::try_from(id.batch_size).unwrap_or(0)))
     }
 
-    /// Adds the acknowledgement of a message; `false` if its chunks are not known.
+    /// Queues the acknowledgment of one message. Returns `false` if it is a chunked message whose
+    /// chunks are unknown.
     fn acknowledge_one(&mut self, id: &MessageId) -> bool {
         let entry = EntryId::from(*id);
         self.dead_letters.forget(id);
@@ -172,7 +180,7 @@ impl Consumer {
         self.ack_timeouts.remove(entry);
         match self.joined.end(entry) {
             Some(chunks) => {
-                // If it is on its way again, it need not become whole.
+                // If a redelivered copy is being reassembled, discard it.
                 if let Some(&first) = chunks.first() {
                     self.chunks.forget_from(first);
                 }
@@ -189,7 +197,7 @@ impl Consumer {
 
     fn acknowledged(&mut self, now: Nanos, call: Option<Call>, wire: &mut impl Wire) {
         match call {
-            // With nothing to send there is nothing to wait for.
+            // Wait for a receipt only if an acknowledgment is actually sent.
             Some(call) if self.config.ack_receipt && self.acks.has_pending() => {
                 self.acks.wait(call);
                 self.call_waits(now, call);
@@ -200,7 +208,8 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// Starts the clock of what was added to the acknowledgements, or sends them at once.
+    /// Sends the pending acknowledgments if the group is full or grouping is disabled. Otherwise
+    /// starts the group's timer.
     pub(super) fn collect_acks(&mut self, now: Nanos, wire: &mut impl Wire) {
         if self.state != State::Ready || !self.acks.has_pending() {
             return;

@@ -1,4 +1,5 @@
-//! Acknowledgements on their way to the broker: collected, sent in groups, and kept until answered if answers are asked for.
+//! Groups acknowledgments before sending them to the broker. With `ack_receipt`, keeps them until
+//! the broker responds.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -11,14 +12,16 @@ use super::message::{EntryId, index_of};
 use super::{Call, Nanos, Wire};
 use crate::{Error, MessageId};
 
-/// Most entries one ACK names.
+/// Maximum number of entries in one ACK command.
 const MAX_IDS: usize = 1000;
 
-/// Most entries a cumulative acknowledgement names one by one because chunks before it are left out. Those before them, and those
-/// in an earlier ledger, whose last entry is not known here, wait for the messages of these chunks.
+/// Maximum number of entries that are acknowledged individually when a cumulative acknowledgment
+/// must exclude earlier chunks. Entries before that range, and entries in an earlier ledger (whose
+/// last entry is unknown), stay unacknowledged until the chunks' messages are acknowledged.
 const MAX_BETWEEN: u64 = 10_000;
 
-/// An entry up to which, and how far into it, everything is acknowledged.
+/// A cumulative acknowledgment: its last entry, and the messages of that entry's batch that remain
+/// unacknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cumulative {
     pub(super) entry: EntryId,
@@ -26,14 +29,16 @@ pub(super) struct Cumulative {
 }
 
 impl Cumulative {
-    /// Orders them: the further entry, then fewer messages left of it.
+    /// Returns a sort key that orders by entry, and then by fewer unacknowledged messages in the
+    /// entry.
     fn reach(&self) -> (EntryId, std::cmp::Reverse<u32>) {
         let left = self.left.as_ref().map_or(0, AckSet::count);
         (self.entry, std::cmp::Reverse(left))
     }
 }
 
-/// A call that ends when all commands that carry its acknowledgements are answered.
+/// The ACK commands of one flush, and the application calls that complete when all of these
+/// commands have responses.
 #[derive(Debug, Default)]
 struct Group {
     commands: usize,
@@ -48,12 +53,13 @@ struct Flight {
     cumulative: Option<Cumulative>,
 }
 
-/// The tracker of one consumer.
+/// The acknowledgment grouping tracker of one consumer.
 #[derive(Debug)]
 pub(super) struct Acks {
     consumer_id: u64,
     receipts: bool,
-    /// Entries to acknowledge: whole, or all but what the set names.
+    /// The entries to acknowledge individually. `None` means the whole entry, and a set lists the
+    /// batch's messages that remain unacknowledged.
     individual: BTreeMap<EntryId, Option<AckSet>>,
     cumulative: Option<Cumulative>,
     calls: Vec<Call>,
@@ -61,11 +67,12 @@ pub(super) struct Acks {
     flights: HashMap<u64, Flight>,
     groups: HashMap<u64, Group>,
     next_group: u64,
-    /// Whole entries under way with a receipt.
+    /// Fully acknowledged entries whose ACK is waiting for a response, with the number of such
+    /// ACKs.
     in_flight: HashMap<EntryId, usize>,
     /// The furthest cumulative acknowledgement since the last seek.
     last_cumulative: Option<MessageId>,
-    /// Chunks before it that it left out.
+    /// The chunks that the last cumulative acknowledgment excluded, although they precede it.
     left_out: BTreeSet<EntryId>,
 }
 
@@ -87,7 +94,8 @@ impl Acks {
         }
     }
 
-    /// Adds an entry. A set narrows one already there, a whole one replaces it.
+    /// Queues the acknowledgment of an entry. An ack set is intersected with the queued set, and
+    /// `None` (the whole entry) replaces it.
     pub(super) fn add(&mut self, entry: EntryId, left: Option<AckSet>) {
         let slot = self.individual.entry(entry).or_insert_with(|| left.clone());
         match (slot.as_mut(), left) {
@@ -97,14 +105,15 @@ impl Acks {
         }
     }
 
-    /// Adds all chunks of a message.
+    /// Queues the acknowledgment of all chunks of a message.
     pub(super) fn add_whole(&mut self, chunks: &[EntryId]) {
         for &chunk in chunks {
             self.add(chunk, None);
         }
     }
 
-    /// Adds a cumulative one, if it is further than the last. The chunks `left_out` lie before it, but their messages end behind it.
+    /// Queues a cumulative acknowledgment, if it is beyond the previous one. The chunks in
+    /// `left_out` precede it but are excluded, because their messages end after it.
     pub(super) fn add_cumulative(
         &mut self,
         id: MessageId,
@@ -122,7 +131,8 @@ impl Acks {
                 if let Some(cumulative) = cumulative {
                     self.add_between(&cumulative, lowest, before, &left_out_before);
                 }
-                // What lies before them all, if it was not sent.
+                // Acknowledge cumulatively up to the first excluded chunk, unless that was already
+                // sent.
                 let sent = left_out_before.first() == Some(&lowest);
                 let entry = lowest.entry.checked_sub(1).filter(|_| !sent);
                 entry.map(|entry| Cumulative {
@@ -133,7 +143,7 @@ impl Acks {
             None => cumulative,
         };
         if let Some(cumulative) = cumulative {
-            // Single ones before it are contained in it.
+            // The cumulative acknowledgment supersedes the individual acknowledgments before it.
             self.individual = self.individual.split_off(&cumulative.entry);
             if cumulative.left.is_none() {
                 self.individual.remove(&cumulative.entry);
@@ -145,7 +155,8 @@ impl Acks {
         }
     }
 
-    /// Acknowledges one by one what lies before the cumulative one, was not before the last, and is not left out.
+    /// Individually acknowledges the entries between the previous and the new cumulative position,
+    /// except for the excluded chunks.
     fn add_between(
         &mut self,
         cumulative: &Cumulative,
@@ -169,17 +180,17 @@ impl Acks {
         }
     }
 
-    /// A call waits for what was added.
+    /// Registers an application call that waits for the queued acknowledgments.
     pub(super) fn wait(&mut self, call: Call) {
         self.calls.push(call);
     }
 
-    /// Calls that wait for a connection.
+    /// Returns the application calls whose acknowledgments have not been sent yet.
     pub(super) fn waiting(&self) -> &[Call] {
         &self.calls
     }
 
-    /// A call waits no longer; whether it did.
+    /// Removes a waiting call, and returns whether it was waiting.
     pub(super) fn give_up(&mut self, call: Call) -> bool {
         let before = self.calls.len();
         self.calls.retain(|&waiting| waiting != call);
@@ -194,7 +205,7 @@ impl Acks {
         !self.individual.is_empty() || self.cumulative.is_some() || !self.calls.is_empty()
     }
 
-    /// Starts the clock of the group, if it does not run.
+    /// Sets the deadline for sending the current group, unless one is already set.
     pub(super) fn due_by(&mut self, deadline: Nanos) {
         self.deadline.get_or_insert(deadline);
     }
@@ -203,7 +214,8 @@ impl Acks {
         self.deadline
     }
 
-    /// Whether an acknowledgement of this message is under way: then it is not delivered again.
+    /// Returns whether a queued or sent acknowledgment covers this message, so that it must not be
+    /// delivered again.
     pub(super) fn covers(&self, entry: EntryId, index: Option<u32>) -> bool {
         let cumulative = self.last_cumulative.is_some_and(|last| {
             let index = index.map_or(u32::MAX, |index| index);
@@ -214,13 +226,14 @@ impl Acks {
             || self.in_flight.contains_key(&entry)
     }
 
-    /// Whether some messages of this batch wait to be acknowledged.
+    /// Returns whether an unsent acknowledgment refers to this entry.
     pub(super) fn is_pending(&self, entry: EntryId) -> bool {
         let cumulative = self.cumulative.as_ref();
         self.individual.contains_key(&entry) || cumulative.is_some_and(|c| c.entry == entry)
     }
 
-    /// Sends everything. The calls whose answers are not awaited are returned: they are done.
+    /// Sends all queued acknowledgments. Returns the calls that are complete because they wait for
+    /// no response.
     pub(super) fn flush(&mut self, wire: &mut impl Wire) -> Vec<Call> {
         self.deadline = None;
         let calls = std::mem::take(&mut self.calls);
@@ -303,7 +316,8 @@ impl Acks {
         }
     }
 
-    /// The broker's answer; the calls it ends. `None` if the request is not an acknowledgement's.
+    /// Handles the broker's response to an ACK, and returns the calls that it completes. Returns
+    /// `None` if the request was not an ACK.
     pub(super) fn answered(
         &mut self,
         request_id: u64,
@@ -332,7 +346,8 @@ impl Acks {
         )
     }
 
-    /// The broker forgot the consumer: what it did not answer is sent again to the next incarnation.
+    /// Handles the loss of the consumer's connection to the broker. Acknowledgments without a
+    /// response are queued again for the next SUBSCRIBE.
     pub(super) fn detached(&mut self) {
         self.deadline = None;
         let mut flights: Vec<_> = std::mem::take(&mut self.flights).into_iter().collect();
@@ -351,8 +366,9 @@ impl Acks {
                 self.cumulative = Some(sent);
             }
         }
-        // The broker knows the rest, and somebody may have moved the subscription back. Where chunks were left out, what lies between
-        // them was acknowledged one by one, and may be lost.
+        // Forget the last cumulative position: the broker has it, and the subscription may since
+        // have been reset. If chunks were excluded, the entries between them were acknowledged
+        // individually, and these acknowledgments may have been lost.
         if self.cumulative.is_none() || !self.left_out.is_empty() {
             self.last_cumulative = None;
         }
@@ -364,7 +380,7 @@ impl Acks {
         self.calls = calls;
     }
 
-    /// A seek makes everything acknowledged before it void.
+    /// Discards all acknowledgment state for a seek, and returns the calls that were waiting.
     pub(super) fn reset(&mut self) -> Vec<Call> {
         self.individual.clear();
         self.cumulative = None;
@@ -380,7 +396,8 @@ impl Acks {
         calls
     }
 
-    /// Tells the broker that an entry, or all of it but `left`, is damaged. Goes out at once.
+    /// Immediately sends an ACK with a validation error for an entry, or for all its messages
+    /// except those in `left`.
     pub(super) fn invalid(
         &self,
         wire: &mut impl Wire,
@@ -399,7 +416,7 @@ impl Acks {
     }
 }
 
-/// What the answer to an ACK says.
+/// Converts the broker's response to an ACK into a result.
 pub(super) fn outcome(answer: &Result<BaseCommand, Error>) -> Result<(), Error> {
     match answer {
         Ok(command) => command.ack_response.as_ref().map_or(Ok(()), |response| {
@@ -435,7 +452,7 @@ pub(super) fn ack(
     }
 }
 
-/// Order of acknowledgements: a whole entry is behind each of its messages.
+/// Returns the sort key of an acknowledgment. A whole entry sorts after each message in its batch.
 pub(super) fn position(id: &MessageId) -> (u64, u64, u32) {
     (id.ledger, id.entry, index_of(id).unwrap_or(u32::MAX))
 }

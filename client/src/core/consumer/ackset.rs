@@ -1,13 +1,14 @@
-//! Which messages of a batch are still to be acknowledged: bit 1 = not yet, as on the wire.
+//! A bitset of the unacknowledged messages of a batch. As in the protocol's `ack_set`, a set bit
+//! means not yet acknowledged.
 
-/// A set of the messages of one batch.
+/// The set of unacknowledged messages of one batch.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct AckSet {
     words: Vec<u64>,
 }
 
 impl AckSet {
-    /// All messages of a batch of that size.
+    /// Returns a set with all messages of a batch of `size` messages.
     #[must_use]
     pub fn full(size: u32) -> Self {
         let mut words = vec![u64::MAX; (size / 64) as usize];
@@ -21,7 +22,7 @@ impl AckSet {
         size_of_val(self.words.as_slice())
     }
 
-    /// As sent.
+    /// Creates a set from the protocol's `ack_set` words.
     #[must_use]
     pub fn from_words(words: &[i64]) -> Self {
         Self {
@@ -29,7 +30,8 @@ impl AckSet {
         }
     }
 
-    /// To be sent. Words of zeros at the end are left out, but for the first word.
+    /// Returns the protocol's `ack_set` words. Trailing zero words are omitted, except for the
+    /// first word.
     #[must_use]
     pub fn to_words(&self) -> Vec<i64> {
         let len = self.words.iter().rposition(|&word| word != 0).unwrap_or(0) + 1;
@@ -40,7 +42,8 @@ impl AckSet {
             .collect()
     }
 
-    /// Whether that message is still to be acknowledged. Beyond the words: no.
+    /// Returns whether the message at `index` is unacknowledged. An index beyond the set counts as
+    /// acknowledged.
     #[must_use]
     pub fn contains(&self, index: u32) -> bool {
         self.words
@@ -48,7 +51,7 @@ impl AckSet {
             .is_some_and(|word| word & (1 << (index % 64)) != 0)
     }
 
-    /// Takes one out; whether it was in.
+    /// Removes the message at `index`, and returns whether it was in the set.
     pub fn clear(&mut self, index: u32) -> bool {
         match self.words.get_mut((index / 64) as usize) {
             Some(word) => {
@@ -61,7 +64,7 @@ impl AckSet {
         }
     }
 
-    /// Takes out everything up to `index`, itself included.
+    /// Removes all messages up to and including `index`.
     pub fn clear_through(&mut self, index: u32) {
         let (whole, bits) = ((index / 64) as usize, index % 64);
         for word in self.words.iter_mut().take(whole) {
@@ -72,23 +75,23 @@ impl AckSet {
         }
     }
 
-    /// Keeps what is in both.
+    /// Keeps only the messages that are in both sets.
     pub fn intersect(&mut self, other: &Self) {
         for (index, word) in self.words.iter_mut().enumerate() {
             *word &= other.words.get(index).copied().unwrap_or(0);
         }
     }
 
-    /// Set bits.
+    /// Returns the number of unacknowledged messages.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.words.iter().map(|word| word.count_ones()).sum()
     }
 
-    /// Set bits below `size`.
+    /// Returns the number of unacknowledged messages with an index below `size`.
     #[must_use]
     pub fn count_below(&self, size: u32) -> u32 {
-        // Not by way of a set of that size: it may be a number that somebody made up.
+        // Do not allocate a mask of `size` bits, because `size` is untrusted input.
         let (whole, bits) = ((size / 64) as usize, size % 64);
         let ones = |words: &[u64]| words.iter().map(|word| word.count_ones()).sum();
         match self.words.split_at_checked(whole) {
@@ -100,7 +103,7 @@ impl AckSet {
         }
     }
 
-    /// Whether nothing is left.
+    /// Returns whether all messages are acknowledged.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.words.iter().all(|&word| word == 0)

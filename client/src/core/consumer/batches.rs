@@ -1,26 +1,28 @@
-//! What this client acknowledged of each batch.
+//! Tracks which messages of each batch this client has acknowledged.
 //!
-//! A batch is one entry to the broker. Without batch-index acknowledgement it is acknowledged when all its messages are; in any
-//! case the messages acknowledged here are not delivered again when the rest of the batch comes back.
+//! The broker sees a batch as one entry. Without batch-index acknowledgment, the entry is
+//! acknowledged once all its messages are. In either mode, messages acknowledged here are skipped
+//! when the batch is redelivered.
 
 use std::collections::BTreeMap;
 
 use super::ackset::AckSet;
 use super::message::EntryId;
 
-/// Bounded: beyond `max` the lowest batch is forgotten, whose acknowledged messages may then come again.
+/// The unacknowledged messages of each delivered batch. Beyond `max` batches, the lowest is
+/// evicted, and its acknowledged messages may then be delivered again.
 #[derive(Debug)]
 pub(super) struct Batches {
     remaining: BTreeMap<EntryId, AckSet>,
     max: usize,
 }
 
-/// What an acknowledgement of one message leaves of its batch.
+/// The messages of a batch that remain unacknowledged after an acknowledgment.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Left {
-    /// Nothing: the entry as a whole is acknowledged.
+    /// No messages remain, so the whole entry is acknowledged.
     Nothing,
-    /// These.
+    /// The messages in the set remain unacknowledged.
     Some(AckSet),
 }
 
@@ -32,7 +34,8 @@ impl Batches {
         }
     }
 
-    /// A batch was delivered; of its messages the broker holds `from_broker` (all if `None`) for not acknowledged.
+    /// Records the delivery of a batch. `from_broker` is the set of messages that the broker
+    /// considers unacknowledged, or `None` for all.
     pub(super) fn delivered(&mut self, entry: EntryId, size: u32, from_broker: Option<&AckSet>) {
         let set = self
             .remaining
@@ -42,21 +45,23 @@ impl Batches {
             set.intersect(from_broker);
         }
         while self.remaining.len() > self.max {
-            // Never the one just delivered.
+            // Never evict the batch that was just delivered.
             let lowest = self.remaining.keys().find(|&&other| other != entry);
             let Some(&lowest) = lowest else { break };
             self.remaining.remove(&lowest);
         }
     }
 
-    /// Whether that message is still to be delivered; of an unknown batch, all are.
+    /// Returns whether a message is unacknowledged and should be delivered. All messages of an
+    /// untracked batch are.
     pub(super) fn contains(&self, entry: EntryId, index: u32) -> bool {
         self.remaining
             .get(&entry)
             .is_none_or(|set| set.contains(index))
     }
 
-    /// A message ended. A finished batch is forgotten.
+    /// Marks one message as acknowledged and returns the remainder of its batch. A completed batch
+    /// is no longer tracked.
     pub(super) fn done(&mut self, entry: EntryId, index: u32, size: u32) -> Left {
         let set = self
             .remaining
@@ -66,14 +71,16 @@ impl Batches {
         self.left(entry)
     }
 
-    /// A message of a batch that is being delivered will not be: nothing is forgotten yet.
+    /// Marks a message of the batch being unpacked as not to be delivered. The batch stays tracked
+    /// even if no message remains.
     pub(super) fn skip(&mut self, entry: EntryId, index: u32) {
         if let Some(set) = self.remaining.get_mut(&entry) {
             set.clear(index);
         }
     }
 
-    /// All up to `index` ended.
+    /// Marks all messages up to and including `index` as acknowledged, and returns the remainder of
+    /// the batch.
     pub(super) fn done_through(&mut self, entry: EntryId, index: u32, size: u32) -> Left {
         let set = self
             .remaining
@@ -83,7 +90,8 @@ impl Batches {
         self.left(entry)
     }
 
-    /// What is left of a batch that was delivered.
+    /// Returns the unacknowledged remainder of a delivered batch, and stops tracking the batch if
+    /// it is empty.
     pub(super) fn left(&mut self, entry: EntryId) -> Left {
         match self.remaining.get(&entry) {
             Some(set) if !set.is_empty() => Left::Some(set.clone()),
@@ -94,7 +102,7 @@ impl Batches {
         }
     }
 
-    /// Everything before `entry` ended; with `itself`, that too.
+    /// Stops tracking all batches before `entry`, and `entry` too if `itself` is set.
     pub(super) fn forget_before(&mut self, entry: EntryId, itself: bool) {
         let mut kept = self.remaining.split_off(&entry);
         if itself {
@@ -103,12 +111,12 @@ impl Batches {
         self.remaining = kept;
     }
 
-    /// Keeps only what `kept` says.
+    /// Keeps only the batches for which `kept` returns `true`.
     pub(super) fn retain(&mut self, kept: impl Fn(EntryId) -> bool) {
         self.remaining.retain(|&entry, _| kept(entry));
     }
 
-    /// Approximate bytes in memory.
+    /// Returns the approximate memory usage in bytes.
     pub(super) fn bytes(&self) -> usize {
         let each = |set: &AckSet| 2 * size_of::<(EntryId, AckSet)>() + set.bytes();
         self.remaining.values().map(each).sum()

@@ -1,7 +1,8 @@
-//! Requests of the application that the broker answers: seek, last message id, unsubscribe, close, and
-//! acknowledgements in a transaction.
+//! Consumer requests that need a response from the broker: seek, last message id, unsubscribe,
+//! close, and transactional acknowledgments.
 //!
-//! One that finds no connection waits for the next; one that was on its way when the connection broke is sent again.
+//! A request made while disconnected waits for the next connection. A request in flight when the
+//! connection is lost is sent again.
 
 use vela_proto::BaseCommand;
 
@@ -23,17 +24,18 @@ pub(super) enum Request {
 }
 
 impl Consumer {
-    /// Moves the subscription. The receiver queue is emptied; what was acknowledged before is void.
+    /// Moves the subscription's cursor. This clears the receiver queue and discards the state of
+    /// earlier acknowledgments.
     pub fn seek(&mut self, now: Nanos, target: StartPosition, call: Call, wire: &mut impl Wire) {
         self.request(now, call, Request::Seek(target), wire);
     }
 
-    /// Asks for the last message of the topic.
+    /// Requests the id of the topic's last message.
     pub fn last_message_id(&mut self, now: Nanos, call: Call, wire: &mut impl Wire) {
         self.request(now, call, Request::LastMessageId, wire);
     }
 
-    /// Asks whether something is there to be read behind what was taken.
+    /// Checks whether a message is available after the last message that the application received.
     pub fn has_message_available(&mut self, now: Nanos, call: Call, wire: &mut impl Wire) {
         if self.state != State::Closed && !self.queue.is_empty() {
             return self.answer(call, Ok(ConsumerAnswer::HasMessage(true)));
@@ -41,17 +43,19 @@ impl Consumer {
         self.request(now, call, Request::HasMessage, wire);
     }
 
-    /// Removes the subscription; with `force` even if it has other consumers. The consumer is closed then.
+    /// Deletes the subscription and closes the consumer. With `force`, succeeds even if the
+    /// subscription has other consumers.
     pub fn unsubscribe(&mut self, now: Nanos, force: bool, call: Call, wire: &mut impl Wire) {
         self.request(now, call, Request::Unsubscribe { force }, wire);
     }
 
-    /// Closes the consumer. Acknowledgements collected are sent before.
+    /// Closes the consumer after sending the pending acknowledgments.
     pub fn close(&mut self, now: Nanos, call: Call, wire: &mut impl Wire) {
         match self.state {
             State::Closed => self.answer(call, Ok(ConsumerAnswer::Done)),
             State::Ready => self.request(now, call, Request::Close, wire),
-            // The broker knows nothing of it, or will be told so by the answer to its SUBSCRIBE not being used.
+            // The consumer is not subscribed, so complete immediately. If a SUBSCRIBE is in flight,
+            // follow it with CLOSE_CONSUMER.
             State::Detached | State::Subscribing(_) => {
                 if let State::Subscribing(_) = self.state {
                     let request_id = wire.request_id();
@@ -78,7 +82,8 @@ impl Consumer {
         self.send_waiting(now, wire);
     }
 
-    /// A call begins to wait for a connection, if there is none.
+    /// If the consumer is disconnected, starts the timeout for a call that must wait for a
+    /// connection.
     pub(super) fn call_waits(&mut self, now: Nanos, call: Call) {
         if self.state != State::Ready && self.call_timeout > 0 {
             let due = now.saturating_add(self.call_timeout);
@@ -86,7 +91,7 @@ impl Consumer {
         }
     }
 
-    /// Ends the calls that have waited too long for a connection.
+    /// Fails the calls that have timed out waiting for a connection.
     pub(super) fn end_overdue(&mut self, now: Nanos) {
         while let Some(&(due, call)) = self.overdue.front()
             && due <= now
@@ -108,12 +113,13 @@ impl Consumer {
         if self.state != State::Ready {
             return;
         }
-        // A seek detaches the consumer; what is sent behind it would find nobody.
+        // The broker closes the consumer on a seek, so hold back later requests until the seek
+        // completes.
         let seeking = |(_, request): &(Call, Request)| matches!(request, Request::Seek(_));
         while !self.in_flight.values().any(seeking)
             && let Some((call, request)) = self.waiting.pop_front()
         {
-            // What was acknowledged before must be known before.
+            // Earlier acknowledgments must reach the broker before this request.
             self.flush_acks(wire);
             let request_id = wire.request_id();
             wire.command(match request {
@@ -140,7 +146,8 @@ impl Consumer {
         self.position.seek(target);
     }
 
-    /// The topic continues on another cluster, where the ids of this one name other messages.
+    /// Discards all positions after the topic has migrated to another cluster, where the old
+    /// message ids refer to different messages.
     pub(crate) fn migrated(&mut self) {
         self.joined = Joined::new(self.config.max_tracked_batches);
         (self.furthest, self.reserved) = (None, None);
@@ -164,7 +171,8 @@ impl Consumer {
         Some(self.stats.incarnations)
     }
 
-    /// Whether messages of this incarnation are from before a seek.
+    /// Returns whether a seek is pending, so that messages arriving on the current subscription
+    /// attempt (incarnation) are stale.
     pub(super) fn is_seeking(&self) -> bool {
         self.seeking.is_some() && self.seeking == self.current_incarnation()
     }
@@ -188,14 +196,14 @@ impl Consumer {
                 let attached = self.is_seeking();
                 self.seeking = None;
                 if result.is_err() && !attached {
-                    // The broker had closed the consumer before it read this.
+                    // The broker closed the consumer before it read the seek, so retry the seek.
                     self.waiting.push_front((call, request));
                     self.call_waits(now, call);
                     self.send_waiting(now, wire);
                     return true;
                 }
                 if result.is_err() && attached {
-                    // What was dropped for it must come again.
+                    // The seek failed, so the messages dropped for it must be redelivered.
                     self.redeliver_unacknowledged(wire);
                 }
                 result.map(|_| ConsumerAnswer::Done)
@@ -210,7 +218,7 @@ impl Consumer {
                 ConsumerAnswer::HasMessage(more)
             }),
             Request::Unsubscribe { .. } => result.map(|_| ConsumerAnswer::Done),
-            // Whatever the broker says, it is over.
+            // The consumer is closed regardless of the broker's response.
             Request::Close => Ok(ConsumerAnswer::Done),
         };
         let over = match request {
@@ -227,7 +235,8 @@ impl Consumer {
         true
     }
 
-    /// The calls that will not be answered on the old connection are sent again on the next one.
+    /// Requeues the in-flight requests that will get no response on the old connection, so that
+    /// they are sent on the next one.
     pub(super) fn retry_calls(&mut self, why: Detached) {
         let mut in_flight: Vec<_> = std::mem::take(&mut self.in_flight).into_iter().collect();
         in_flight.sort_by_key(|(request_id, _)| *request_id);
@@ -237,7 +246,8 @@ impl Consumer {
                     self.answer(call, Ok(ConsumerAnswer::Done));
                     self.closed();
                 }
-                // The seek itself closed the consumer; its answer is still to come.
+                // The request itself caused the broker to close the consumer, and its response will
+                // still arrive.
                 (Request::Seek(_) | Request::Unsubscribe { .. }, Detached::ClosedByBroker) => {
                     self.in_flight.insert(request_id, (call, request));
                 }
@@ -247,7 +257,7 @@ impl Consumer {
         if why == Detached::ConnectionLost {
             self.seeking = None;
         }
-        // What waits to be closed needs no other connection for it.
+        // A waiting close request needs no new connection.
         if self
             .waiting
             .iter()
@@ -257,7 +267,7 @@ impl Consumer {
         }
     }
 
-    /// Ends everything.
+    /// Moves the consumer to the closed state, discards its queues and fails its pending calls.
     pub(super) fn closed(&mut self) {
         if self.state == State::Closed {
             return;
@@ -286,7 +296,8 @@ impl Consumer {
     }
 }
 
-/// Last message and mark-delete position of an answer; nothing where there is none.
+/// Extracts the last message id and the mark-delete position from a GET_LAST_MESSAGE_ID response.
+/// Each is `None` if absent.
 fn last_ids(command: BaseCommand) -> Result<(Option<MessageId>, Option<MessageId>), Error> {
     let Some(answer) = command.get_last_message_id_response else {
         return Err(Error::Protocol(

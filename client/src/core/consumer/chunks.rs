@@ -1,7 +1,8 @@
-//! Large messages that came in chunks, put together again.
+//! Reassembles chunked messages.
 //!
-//! Bounded in number and in time. A chunk returns its permit when it comes, but for the last, whose permit the whole message holds:
-//! else a message of more chunks than the receiver queue could never be completed.
+//! The number and the age of incomplete messages are bounded. Each chunk returns its permit on
+//! arrival, except for the last chunk, whose permit the complete message keeps. Otherwise a message
+//! with more chunks than the receiver queue size could never complete.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -12,34 +13,39 @@ use super::Nanos;
 use super::config::MILLI;
 use super::message::EntryId;
 
-/// Longest identity, in bytes. Those of abandoned messages are kept.
+/// Maximum length of a chunked message's uuid in bytes. The limit matters because the uuids of
+/// abandoned messages are retained.
 const MAX_UUID: usize = 16 * 1024;
 
-/// Most chunks of a message.
+/// Maximum number of chunks in a message.
 const MAX_CHUNKS: i32 = 1 << 20;
 
-/// Most identities of abandoned messages kept.
+/// Maximum number of abandoned messages whose uuids are remembered.
 const MAX_ABANDONED: usize = 1000;
 
-/// Some clients give each chunk its own publish time. It may follow that of the first by so much, in milliseconds.
+/// Maximum time in milliseconds by which a chunk's publish time may follow the first chunk's. Some
+/// clients give each chunk its own publish time.
 const PUBLISH_SPREAD_MS: u64 = 1000;
 
 #[derive(Debug)]
 struct Partial {
     chunks: i32,
     total: usize,
-    /// The chunks so far. Copied, so that no more is held than the message has.
+    /// The concatenated chunks received so far. They are copied, so that they do not keep larger
+    /// receive buffers alive.
     whole: Vec<u8>,
     ids: Vec<EntryId>,
     since: Nanos,
-    /// Whether it comes again from the start; its payload is dropped.
+    /// Whether the message will be redelivered from its first chunk. The buffered payload has then
+    /// been dropped.
     again: bool,
-    /// The chunks that had come before it began again.
+    /// The entries of the chunks that had arrived before the redelivery started.
     before: Vec<EntryId>,
 }
 
 impl Partial {
-    /// Adds a chunk that fits into the total. The memory doubles as chunks come, but never exceeds the total.
+    /// Appends a chunk, which must fit into the announced total size. The buffer grows by doubling
+    /// but never exceeds that total.
     fn append(&mut self, chunk: &[u8]) {
         let len = self.whole.len();
         if self.whole.capacity() < len + chunk.len() {
@@ -49,7 +55,7 @@ impl Partial {
         self.whole.extend_from_slice(chunk);
     }
 
-    /// All chunks that ever came.
+    /// Returns the entries of all chunks seen so far, in the current or an earlier delivery.
     fn known(&self) -> &[EntryId] {
         if self.ids.len() < self.before.len() {
             &self.before
@@ -59,44 +65,47 @@ impl Partial {
     }
 }
 
-/// What a chunk led to.
+/// The result of adding a chunk.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Chunk {
-    /// More are missing.
+    /// The chunk was buffered, and more chunks are missing.
     Kept,
-    /// The message is whole: payload as compressed, and the entries of its chunks in order.
+    /// The message is complete. Holds the still compressed payload and the entries of its chunks in
+    /// order.
     Whole(Bytes, Vec<EntryId>),
-    /// The same entry again.
+    /// The same entry was delivered again.
     Repeated,
-    /// The same chunk in another entry: the producer sent it twice.
+    /// The same chunk arrived in another entry, because the producer sent it twice.
     Copy,
-    /// A chunk before it is missing. `abandoned`: it was given up here and will come again from the start.
+    /// An earlier chunk of the message is missing.
     Orphan {
-        /// Whether this client gave the message up.
+        /// Whether this client abandoned the message, which will then be redelivered from its first
+        /// chunk.
         abandoned: bool,
-        /// Entries of the chunks that were there.
+        /// The entries of the buffered chunks that were discarded.
         dropped: Vec<EntryId>,
     },
-    /// Its numbers cannot be.
+    /// The chunk's index, count or size is invalid. Holds the entries of the discarded chunks.
     Invalid(Vec<EntryId>),
 }
 
-/// The incomplete messages of one consumer.
+/// The incomplete chunked messages of one consumer.
 #[derive(Debug)]
 pub(super) struct Chunks {
     max_pending: usize,
-    /// Largest message, in bytes.
+    /// Maximum size of a reassembled message in bytes.
     max_size: usize,
     expiry: Nanos,
     pending: HashMap<String, Partial>,
-    /// Oldest first; may name messages that are complete by now.
+    /// The keys of `pending`, oldest first. May include messages that have since completed.
     order: VecDeque<String>,
     abandoned: HashSet<String>,
     abandoned_order: VecDeque<String>,
 }
 
 impl Chunks {
-    /// `max_size` is that of a message before compression, which may make it a little larger.
+    /// Creates an empty buffer. `max_size` limits the uncompressed message size. A margin is added,
+    /// because compression can enlarge a message slightly.
     pub(super) fn new(max_pending: usize, max_size: usize, expiry: Nanos) -> Self {
         Self {
             max_size: max_size.saturating_add(max_size / 4 + 1024),
@@ -109,7 +118,8 @@ impl Chunks {
         }
     }
 
-    /// The message of a chunk: its uuid, and the publish time of its first chunk. A producer that restarts may use a uuid again.
+    /// Returns the key of a chunk's message: its uuid and the publish time of its first chunk. The
+    /// uuid alone is ambiguous, because a restarted producer may reuse it.
     fn identity(&self, entry: EntryId, metadata: &MessageMetadata) -> String {
         let own = format!("{}/{}", metadata.uuid(), metadata.publish_time);
         if metadata.chunk_id() == 0
@@ -128,7 +138,8 @@ impl Chunks {
         begun.max().map_or(own, |it| it.1.clone())
     }
 
-    /// Adds a chunk. The entries of messages given up for it are appended to `given_up`.
+    /// Adds a chunk. If other incomplete messages are evicted to make space, their entries are
+    /// appended to `given_up`.
     pub(super) fn add(
         &mut self,
         now: Nanos,
@@ -153,7 +164,7 @@ impl Chunks {
                 Some(partial) if partial.again => {}
                 Some(partial) if partial.ids == [entry] => return Chunk::Repeated,
                 Some(partial) if partial.ids.first() != Some(&entry) => return Chunk::Copy,
-                // Delivered again from the start: the old parts are the same bytes.
+                // The message is being redelivered from its first chunk, so restart the reassembly.
                 _ => {}
             }
             let before = self.pending.get(&uuid).map(Partial::known);
@@ -216,7 +227,7 @@ impl Chunks {
         Chunk::Whole(partial.whole.into(), partial.ids)
     }
 
-    /// Forgets what came of a message that begins with this entry.
+    /// Discards the incomplete message whose first chunk is the entry `first`.
     pub(super) fn forget_from(&mut self, first: EntryId) {
         let found = |partial: &Partial| partial.ids.first() == Some(&first);
         let uuid = self.pending.iter().find(|(_, partial)| found(partial));
@@ -225,7 +236,7 @@ impl Chunks {
         }
     }
 
-    /// Forgets a message; the entries of its chunks.
+    /// Discards an incomplete message and returns the entries of its chunks.
     fn forget(&mut self, uuid: &str) -> Vec<EntryId> {
         self.order.retain(|known| known != uuid);
         self.pending
@@ -257,13 +268,14 @@ impl Chunks {
         }
     }
 
-    /// When the oldest incomplete message is given up.
+    /// Returns the time at which the oldest incomplete message expires.
     pub(super) fn next(&self) -> Option<Nanos> {
         let oldest = self.pending.get(self.order.front()?)?;
         Some(oldest.since.saturating_add(self.expiry))
     }
 
-    /// The time of what is too old begins again, unless it is shorter than a millisecond.
+    /// Restarts the timers of the expired messages instead of abandoning them, unless the expiry
+    /// time is below a millisecond.
     pub(super) fn postpone(&mut self, now: Nanos) {
         for _ in 0..self.order.len() {
             if self.expiry < MILLI || self.next().is_none_or(|due| due > now) {
@@ -278,7 +290,7 @@ impl Chunks {
         }
     }
 
-    /// Gives up what is too old; the entries of its chunks.
+    /// Abandons the expired messages and returns the entries of their chunks.
     pub(super) fn expired(&mut self, now: Nanos) -> Vec<EntryId> {
         let mut given_up = Vec::new();
         while self.next().is_some_and(|due| due <= now) {
@@ -287,7 +299,8 @@ impl Chunks {
         given_up
     }
 
-    /// Everything will come again. Until it does, or its time is over, it is known what had come of which message.
+    /// Drops the buffered payloads because all chunks will be redelivered. The entries of each
+    /// message stay known until it is redelivered or expires.
     pub(super) fn come_again(&mut self) {
         for partial in self.pending.values_mut() {
             partial.again = true;
@@ -297,19 +310,19 @@ impl Chunks {
         self.abandoned_order.clear();
     }
 
-    /// What came of the messages that are not whole and have chunks up to this entry.
+    /// Returns the known chunk entries of each incomplete message that starts at or before `entry`.
     pub(super) fn begun_before(&self, entry: EntryId) -> impl Iterator<Item = &[EntryId]> {
         let ids = self.pending.values().map(Partial::known);
         ids.filter(move |ids| ids.first().is_some_and(|&first| first <= entry))
     }
 
-    /// The bytes that the incomplete messages take when they are whole.
+    /// Returns the total size in bytes that the incomplete messages will have once complete.
     pub(super) fn announced_bytes(&self) -> usize {
         let growing = self.pending.values().filter(|partial| !partial.again);
         growing.map(|partial| partial.total).sum()
     }
 
-    /// Approximate bytes of identities and entry ids. Each identity is kept twice.
+    /// Returns the approximate bytes used by message keys and entry ids. Each key is stored twice.
     pub(super) fn bookkeeping_bytes(&self) -> usize {
         let uuids = self.order.iter().chain(&self.abandoned_order);
         let ids = self.pending.values();
@@ -317,7 +330,7 @@ impl Chunks {
         2 * uuids.map(String::len).sum::<usize>() + ids * size_of::<EntryId>()
     }
 
-    /// Nothing of it is wanted any more.
+    /// Discards all incomplete and abandoned messages.
     pub(super) fn clear(&mut self) {
         self.pending.clear();
         self.order.clear();

@@ -1,4 +1,4 @@
-//! The commands a consumer sends, but for ACK.
+//! Builds the commands that a consumer sends, except for ACK.
 
 use vela_proto::base_command::Type;
 use vela_proto::command_subscribe::InitialPosition;
@@ -31,11 +31,12 @@ pub(super) fn subscribe(
     let key_shared = match (config.subscription_type, &config.key_shared) {
         (SubscriptionType::KeyShared, Some(policy)) => Some(key_shared(policy)),
         (SubscriptionType::KeyShared, None) => Some(key_shared(&KeySharedPolicy::default())),
-        // Ranges on other types filter what an exclusive consumer gets.
+        // With other subscription types, sticky hash ranges filter the messages that an exclusive
+        // consumer receives.
         (_, Some(policy)) if !policy.sticky_ranges.is_empty() => Some(key_shared(policy)),
         _ => None,
     };
-    // A durable subscription knows only the two ends.
+    // A durable subscription can only start at the earliest or the latest position.
     let initial = match config.start {
         StartPosition::Earliest => InitialPosition::Earliest,
         _ => InitialPosition::Latest,
@@ -96,7 +97,8 @@ pub(super) fn flow(consumer_id: u64, message_permits: u32) -> BaseCommand {
     }
 }
 
-/// Without entries: everything not acknowledged.
+/// Builds REDELIVER_UNACKNOWLEDGED_MESSAGES. An empty `entries` requests all unacknowledged
+/// messages.
 pub(super) fn redeliver(consumer_id: u64, entries: &[EntryId], epoch: Option<u64>) -> BaseCommand {
     BaseCommand {
         redeliver_unacknowledged_messages: Some(CommandRedeliverUnacknowledgedMessages {

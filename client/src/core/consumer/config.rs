@@ -11,13 +11,13 @@ use crate::StartPosition;
 pub(crate) const MILLI: Nanos = 1_000_000;
 pub(crate) const SECOND: Nanos = 1_000 * MILLI;
 
-/// How the messages of a subscription are given to its consumers.
+/// How a subscription distributes its messages among its consumers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum SubscriptionType {
     /// One consumer only.
     #[default]
     Exclusive,
-    /// Any number, each message to one of them.
+    /// Any number of consumers. Each message goes to one of them.
     Shared,
     /// One active consumer, the others stand by.
     Failover,
@@ -26,7 +26,7 @@ pub enum SubscriptionType {
 }
 
 impl SubscriptionType {
-    /// The protocol's number.
+    /// Returns the corresponding `SubType` of the wire protocol.
     #[must_use]
     pub fn wire(self) -> SubType {
         match self {
@@ -37,47 +37,51 @@ impl SubscriptionType {
         }
     }
 
-    /// Whether several consumers get messages at once: then acknowledgements are individual and there are no epochs.
+    /// Returns whether several consumers receive messages concurrently. Such subscriptions use only
+    /// individual acknowledgments and no consumer epochs.
     #[must_use]
     pub fn is_shared(self) -> bool {
         matches!(self, Self::Shared | Self::KeyShared)
     }
 }
 
-/// How keys are given to the consumers of a Key_Shared subscription.
+/// How keys are assigned to the consumers of a Key_Shared subscription.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct KeySharedPolicy {
-    /// Fixed hash ranges, both ends included, 0..=65535; empty: the broker splits.
+    /// The consumer's fixed, inclusive hash ranges within 0..=65535. If empty, the broker splits
+    /// the range automatically.
     pub sticky_ranges: Vec<(u16, u16)>,
-    /// Whether messages of a key may overtake each other when consumers come and go.
+    /// Whether the messages of a key may be delivered out of order when consumers join or leave.
     pub allow_out_of_order_delivery: bool,
 }
 
-/// What becomes of a message this client cannot decrypt.
+/// How the consumer handles a message that it cannot decrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CryptoFailureAction {
-    /// It is not delivered and stays unacknowledged; its permits go back.
+    /// The message is not delivered and stays unacknowledged. Its permits are returned to the
+    /// broker.
     #[default]
     Fail,
-    /// It is acknowledged as undecryptable and dropped.
+    /// The message is acknowledged with a decryption error and dropped.
     Discard,
-    /// The encrypted payload is delivered as it is, a batch as one message.
+    /// The encrypted payload is delivered unchanged. An encrypted batch is delivered as one
+    /// message.
     Consume,
 }
 
-/// Growing waits: `min · multiplier^n`, at most `max`.
+/// An exponential redelivery delay: `min · multiplier^n` for redelivery `n`, capped at `max`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct RedeliveryBackoff {
-    /// First wait, in nanoseconds.
+    /// The initial delay in nanoseconds.
     pub min: Nanos,
-    /// Longest wait, in nanoseconds.
+    /// The maximum delay in nanoseconds.
     pub max: Nanos,
     /// Factor from one redelivery to the next; at least 1.
     pub multiplier: f64,
 }
 
 impl RedeliveryBackoff {
-    /// The wait before redelivery number `count` (from 0).
+    /// Returns the delay before redelivery number `count`, counted from 0.
     #[must_use]
     pub fn delay(&self, count: u32) -> Nanos {
         let factor = self.multiplier.max(1.0).powf(f64::from(count.min(1024)));
@@ -90,21 +94,22 @@ impl RedeliveryBackoff {
     }
 }
 
-/// When a message is given up, and where it goes then. Only for Shared and Key_Shared: the others have no redelivery counts.
+/// Determines when a repeatedly redelivered message is moved to a dead-letter topic. Only for
+/// Shared and Key_Shared subscriptions, because the other types have no redelivery counts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetterPolicy {
-    /// Redeliveries after which a message is given up, at least 1.
+    /// Number of redeliveries after which a message is moved to the dead-letter topic. At least 1.
     pub max_redeliver_count: u32,
-    /// Topic of the messages given up; `<topic>-<subscription>-DLQ` if not set.
+    /// The dead-letter topic. Default: `<topic>-<subscription>-DLQ`.
     pub dead_letter_topic: Option<String>,
-    /// Topic of `reconsume_later`; `<topic>-<subscription>-RETRY` if not set.
+    /// The retry topic used by `reconsume_later`. Default: `<topic>-<subscription>-RETRY`.
     pub retry_letter_topic: Option<String>,
-    /// A subscription to create with the dead-letter topic, so that nothing sent to it is lost.
+    /// A subscription to create on the dead-letter topic, so that its messages are retained.
     pub initial_subscription_name: Option<String>,
 }
 
 impl DeadLetterPolicy {
-    /// Gives a message up after so many redeliveries, to the topics of default name.
+    /// Creates a policy with the given redelivery limit and the default topic names.
     #[must_use]
     pub fn new(max_redeliver_count: u32) -> Self {
         Self {
@@ -116,24 +121,25 @@ impl DeadLetterPolicy {
     }
 }
 
-/// Everything a consumer of one topic (or partition) is told.
+/// The settings of a consumer of one topic or partition.
 #[derive(Debug, Clone)]
 pub struct ConsumerConfig {
     /// Full name of the topic or partition.
     pub topic: Arc<str>,
-    /// Subscription.
+    /// Name of the subscription.
     pub subscription: String,
-    /// Its type.
+    /// The subscription type.
     pub subscription_type: SubscriptionType,
     /// Name of the consumer; the broker chooses if not set.
     pub consumer_name: Option<String>,
-    /// 0 is served first.
+    /// The consumer's priority level. Level 0 is served first.
     pub priority_level: i32,
     /// Whether the broker keeps the position when all consumers are gone.
     pub durable: bool,
-    /// Where a reader, or a new durable subscription, begins; the latter only at one of the two ends.
+    /// The start position of a reader or a new durable subscription. A durable subscription
+    /// supports only earliest and latest.
     pub start: StartPosition,
-    /// For readers: begin so many seconds before now; 0: not.
+    /// For readers: start this many seconds before the current time; 0 disables the rollback.
     pub start_rollback_seconds: u64,
     /// Read the compacted view of the topic.
     pub read_compacted: bool,
@@ -143,49 +149,55 @@ pub struct ConsumerConfig {
     pub properties: Vec<KeyValue>,
     /// Properties stored with a new subscription.
     pub subscription_properties: Vec<KeyValue>,
-    /// Whether the subscription's position is copied to other clusters.
+    /// Whether the subscription's position is replicated to other clusters.
     pub replicate_subscription_state: Option<bool>,
-    /// For Key_Shared.
+    /// The key assignment policy for Key_Shared subscriptions.
     pub key_shared: Option<KeySharedPolicy>,
-    /// Messages the broker may send ahead; 0: one per call, none ahead.
+    /// Number of messages to prefetch. With 0, each receive call requests one message.
     pub receiver_queue_size: u32,
-    /// Whether delivery waits for `resume` at first.
+    /// Whether the consumer starts paused, and grants no permits until `resume` is called.
     pub start_paused: bool,
-    /// Longest time acknowledgements are collected; 0: each is sent at once.
+    /// Maximum time for which acknowledgments are grouped; 0 sends each immediately.
     pub ack_group_time: Nanos,
-    /// Most acknowledgements collected.
+    /// Maximum number of acknowledgments in a group.
     pub ack_group_max: usize,
-    /// Whether acknowledging waits for the broker's answer.
+    /// Whether acknowledging waits for the broker's response.
     pub ack_receipt: bool,
-    /// Whether single messages of a batch are acknowledged at the broker; else a batch is when all its messages are.
+    /// Whether individual messages of a batch are acknowledged to the broker. If not, a batch is
+    /// acknowledged once all its messages are.
     pub batch_index_ack: bool,
-    /// After this long without acknowledgement a message is asked for again; 0: never.
+    /// Time after which redelivery of an unacknowledged message is requested; 0 disables the
+    /// timeout.
     pub ack_timeout: Nanos,
-    /// Waits that replace [`ack_timeout`](Self::ack_timeout), by redelivery count.
+    /// A timeout that grows with the redelivery count and replaces
+    /// [`ack_timeout`](Self::ack_timeout).
     pub ack_timeout_backoff: Option<RedeliveryBackoff>,
-    /// From a negative acknowledgement to asking for the message again.
+    /// Delay between a negative acknowledgment and the redelivery request.
     pub negative_ack_redelivery_delay: Nanos,
-    /// Waits that replace it, by redelivery count.
+    /// A delay that grows with the redelivery count and replaces `negative_ack_redelivery_delay`.
     pub negative_ack_backoff: Option<RedeliveryBackoff>,
-    /// Most messages of which some chunks are there and some are missing.
+    /// Maximum number of incomplete chunked messages that are buffered.
     pub max_pending_chunked_messages: usize,
-    /// Longest time from the first chunk to the last. It does not end while the broker has no permits to send with.
+    /// Maximum time between the first and the last chunk of a message. A message does not expire
+    /// while the broker has no permits.
     pub expire_incomplete_chunked_message: Nanos,
-    /// Whether incomplete messages beyond these two limits are acknowledged instead of asked for again.
+    /// Whether incomplete chunked messages that exceed the count or time limit are acknowledged
+    /// instead of being redelivered.
     pub auto_ack_oldest_chunked_message: bool,
-    /// For encrypted messages.
+    /// How encrypted messages are handled.
     pub crypto_failure_action: CryptoFailureAction,
-    /// When messages are given up.
+    /// The dead-letter policy, if any.
     pub dead_letter: Option<DeadLetterPolicy>,
-    /// Largest payload after decompression, in bytes; a larger one counts as damaged.
+    /// Maximum payload size after decompression, in bytes. A larger payload is treated as corrupt.
     pub max_uncompressed_size: usize,
-    /// Most batches whose single acknowledgements are remembered; the oldest is forgotten, its messages may come again. As many messages
-    /// in chunks that were not acknowledged; of one that is forgotten the chunks are not known any more.
+    /// Maximum number of partially acknowledged batches that are tracked. Beyond it the oldest is
+    /// evicted, and its acknowledged messages may be delivered again. The same limit applies to
+    /// unacknowledged chunked messages, whose chunk entries become unknown on eviction.
     pub max_tracked_batches: usize,
 }
 
 impl ConsumerConfig {
-    /// Pulsar's defaults.
+    /// Returns Pulsar's default settings for a consumer of `topic`.
     #[must_use]
     pub fn new(topic: impl Into<Arc<str>>, subscription: impl Into<String>) -> Self {
         Self {
@@ -223,7 +235,8 @@ impl ConsumerConfig {
         }
     }
 
-    /// On a non-persistent topic all entries have the same id, and none is acknowledged or delivered again.
+    /// Returns whether the topic is persistent. On a non-persistent topic, all entries have the
+    /// same id and none is acknowledged or redelivered.
     pub(crate) fn is_persistent(&self) -> bool {
         !self.topic.starts_with("non-persistent://")
     }

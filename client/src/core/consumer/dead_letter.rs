@@ -1,6 +1,7 @@
-//! Messages that were redelivered too often.
+//! Tracks messages that have exceeded, or are about to exceed, their redelivery limit.
 //!
-//! Kept apart from permits: a message waiting to be handed over holds memory, its permit has long gone back.
+//! This is independent of permits: a message waiting for the dead-letter topic still uses memory,
+//! but its permit has already been returned.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,28 +10,30 @@ use vela_proto::KeyValue;
 use super::message::{EntryId, ReceivedMessage, index_of};
 use crate::MessageId;
 
-/// Property: the topic a dead-lettered or retried message was first sent to.
+/// The message property that names the original topic of a dead-lettered or retried message.
 pub const REAL_TOPIC: &str = "REAL_TOPIC";
-/// Property: its identity there.
+/// The message property that holds the message's id in its original topic.
 pub const ORIGIN_MESSAGE_ID: &str = "ORIGIN_MESSAGE_ID";
-/// Property: the same under the name older clients look for.
+/// The name under which older clients expect the `ORIGIN_MESSAGE_ID` property.
 pub const ORIGIN_MESSAGE_IDY_TIME: &str = "ORIGIN_MESSAGE_IDY_TIME";
-/// Property: the subscription that gave it up.
+/// The message property that names the subscription that dead-lettered or retried the message.
 pub const REAL_SUBSCRIPTION: &str = "REAL_SUBSCRIPTION";
-/// Property: how often it was sent to the retry topic.
+/// The message property that counts how often the message was sent to the retry topic.
 pub const RECONSUMETIMES: &str = "RECONSUMETIMES";
-/// Property: milliseconds it waited in the retry topic the last time.
+/// The message property that holds the delay of the most recent retry, in milliseconds.
 pub const DELAY_TIME: &str = "DELAY_TIME";
 
 type Key = (EntryId, Option<u32>);
 
-/// The messages of one consumer that are, or may be, given up.
+/// The messages of one consumer that are being moved, or may soon be moved, to the dead-letter
+/// topic.
 #[derive(Debug, Default)]
 pub(super) struct DeadLetters {
-    /// Delivered for the last time; given up if negatively acknowledged once more.
+    /// Messages on their last allowed delivery, which are dead-lettered if they are negatively
+    /// acknowledged again.
     candidates: HashMap<EntryId, Vec<ReceivedMessage>>,
     nacked: HashSet<Key>,
-    /// On their way to the dead-letter topic.
+    /// Messages that are being published to the dead-letter topic.
     handed_over: HashSet<Key>,
 }
 
@@ -39,7 +42,7 @@ fn key(id: &MessageId) -> Key {
 }
 
 impl DeadLetters {
-    /// Keeps a message that is delivered for the last time.
+    /// Retains a message that is on its last allowed delivery.
     pub(super) fn keep(&mut self, message: ReceivedMessage) {
         self.candidates
             .entry(message.entry())
@@ -51,14 +54,15 @@ impl DeadLetters {
         self.candidates.contains_key(&entry)
     }
 
-    /// Marks one for being given up when its time comes.
+    /// Marks a retained message to be dead-lettered when its negative acknowledgment delay expires.
     pub(super) fn nack(&mut self, id: &MessageId) {
         if self.holds(EntryId::from(*id)) {
             self.nacked.insert(key(id));
         }
     }
 
-    /// Gives up the marked messages of an entry, or all of them.
+    /// Returns an entry's negatively acknowledged messages, or all its retained messages with
+    /// `all`, and marks them as being dead-lettered.
     pub(super) fn give_up(&mut self, entry: EntryId, all: bool) -> Vec<ReceivedMessage> {
         let Some(messages) = self.candidates.remove(&entry) else {
             return Vec::new();
@@ -75,7 +79,7 @@ impl DeadLetters {
         given_up
     }
 
-    /// A message goes over without being delivered any more.
+    /// Marks a message as being dead-lettered without being delivered again.
     pub(super) fn hand_over(&mut self, id: &MessageId) {
         self.handed_over.insert(key(id));
     }
@@ -84,7 +88,8 @@ impl DeadLetters {
         !self.handed_over.is_empty() && self.handed_over.contains(&(entry, index))
     }
 
-    /// It was acknowledged, by the application or after it was stored as a dead letter, or could not be stored.
+    /// Stops tracking a message, after it was acknowledged or after publishing it to the
+    /// dead-letter topic succeeded or failed.
     pub(super) fn forget(&mut self, id: &MessageId) {
         let key = key(id);
         self.handed_over.remove(&key);
@@ -97,16 +102,18 @@ impl DeadLetters {
         }
     }
 
-    /// The broker delivers everything again.
+    /// Discards the retained messages after a disconnect, because the broker will redeliver them.
     pub(super) fn detached(&mut self) {
         self.candidates.clear();
         self.nacked.clear();
     }
 }
 
-/// Properties of a message on its way to the retry or the dead-letter topic: its own, and where it came from.
+/// Returns the properties for a message's copy in the retry or dead-letter topic: its own
+/// properties plus its origin.
 ///
-/// `reconsume_times` and `delay_millis` are for the retry topic. A message that was retried keeps the origin it has.
+/// `reconsume_times` and `delay_millis` apply to the retry topic. A message that was already
+/// retried keeps its original origin.
 #[must_use]
 pub fn origin_properties(
     message: &ReceivedMessage,
@@ -139,7 +146,7 @@ pub fn origin_properties(
     properties
 }
 
-/// How often a message was sent to the retry topic.
+/// Returns how often a message has been sent to the retry topic.
 #[must_use]
 pub fn reconsume_times(message: &ReceivedMessage) -> u32 {
     message

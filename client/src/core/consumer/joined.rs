@@ -1,36 +1,38 @@
-//! Which chunks the messages were made of that came in chunks.
+//! Remembers which entries (chunks) each reassembled message consisted of.
 //!
-//! The broker acknowledges entries. A message of which one chunk is acknowledged alone is never whole again, and its other chunks
-//! stay in the subscription for ever. So all its chunks are acknowledged together, or none.
+//! The broker acknowledges entries, not messages. If only one chunk is acknowledged, the message
+//! can never be reassembled again, and its other chunks stay in the subscription forever. So all
+//! chunks of a message are acknowledged together.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
 use super::message::EntryId;
 
-/// Most chunks whose entries are kept of messages that ended: 16 bytes each. The oldest message is forgotten first.
+/// Maximum number of chunk entries (16 bytes each) remembered for messages that are no longer
+/// outstanding. The oldest message is evicted first.
 const MAX_ENDED_CHUNKS: usize = 65_536;
 
-/// Most messages remembered that were acknowledged by an id whose chunks are not known. The oldest is forgotten first, and is delivered
-/// if it comes.
+/// Maximum number of remembered acknowledgments of messages whose chunks are unknown. The oldest is
+/// evicted first, and that message is then delivered normally if it arrives.
 const MAX_ENDED_UNKNOWN: usize = 1000;
 
 #[derive(Debug)]
 struct Ended {
     chunks: Vec<EntryId>,
     age: u64,
-    /// Whether it was acknowledged; else the subscription was moved since.
+    /// Whether the message was acknowledged. `false` if a seek has occurred since its delivery.
     acknowledged: bool,
 }
 
-/// The messages of one consumer that were whole, each by its last chunk.
+/// The chunk entries of one consumer's reassembled messages, keyed by each message's last chunk.
 #[derive(Debug)]
 pub(super) struct Joined {
-    /// Delivered and not acknowledged.
+    /// Messages that were delivered and are not yet acknowledged.
     open: BTreeMap<EntryId, Vec<EntryId>>,
     max_open: usize,
-    /// Not awaited any more. The application may hold another copy of each, and acknowledge that one too: the acknowledgement of the
-    /// first may have been lost with its connection.
+    /// Messages that are no longer outstanding. They are remembered because the application may
+    /// acknowledge a redelivered copy, after the first acknowledgment was lost with its connection.
     ended: BTreeMap<EntryId, Ended>,
     by_age: BTreeMap<u64, EntryId>,
     next_age: u64,
@@ -40,7 +42,8 @@ pub(super) struct Joined {
 }
 
 impl Joined {
-    /// Keeps the chunks of `max_open` messages that were not acknowledged. Beyond, the lowest is forgotten.
+    /// Creates a tracker for up to `max_open` unacknowledged messages. Beyond that, the lowest is
+    /// evicted.
     pub(super) fn new(max_open: usize) -> Self {
         Self {
             open: BTreeMap::new(),
@@ -54,7 +57,7 @@ impl Joined {
         }
     }
 
-    /// A message is whole and will be delivered.
+    /// Records the chunks of a reassembled message that is about to be delivered.
     pub(super) fn delivered(&mut self, last: EntryId, chunks: Vec<EntryId>) {
         self.forget_ended(last);
         self.open.insert(last, chunks);
@@ -63,14 +66,14 @@ impl Joined {
         }
     }
 
-    /// The chunks of a message, in order.
+    /// Returns the chunk entries, in order, of the message whose last chunk is `last`.
     pub(super) fn get(&self, last: EntryId) -> Option<&[EntryId]> {
         let open = self.open.get(&last);
         let chunks = open.or_else(|| self.ended.get(&last).map(|ended| &ended.chunks));
         chunks.map(Vec::as_slice)
     }
 
-    /// A message was acknowledged; its chunks, if they are known.
+    /// Marks a message as acknowledged and returns its chunk entries, if they are known.
     pub(super) fn end(&mut self, last: EntryId) -> Option<Vec<EntryId>> {
         let chunks = match self.open.remove(&last) {
             Some(chunks) => chunks,
@@ -80,13 +83,14 @@ impl Joined {
         Some(chunks)
     }
 
-    /// A message was acknowledged together with its chunks before it was delivered.
+    /// Records a message that was acknowledged with all its chunks without being delivered.
     pub(super) fn ended(&mut self, last: EntryId, chunks: Vec<EntryId>) {
         self.open.remove(&last);
         self.keep_ended(last, chunks, true);
     }
 
-    /// Everything before `entry` was acknowledged; with `itself`, that too.
+    /// Marks all messages that end before `entry` as acknowledged, and the message that ends at
+    /// `entry` too if `itself` is set.
     pub(super) fn end_before(&mut self, entry: EntryId, itself: bool) {
         while let Some(lowest) = self.open.first_entry()
             && (*lowest.key() < entry || itself && *lowest.key() == entry)
@@ -96,7 +100,7 @@ impl Joined {
         }
     }
 
-    /// Chunks up to this entry of the messages that end behind it and were not acknowledged.
+    /// Returns the chunks up to `entry` that belong to unacknowledged messages ending after it.
     pub(super) fn ending_behind(&self, entry: EntryId) -> BTreeSet<EntryId> {
         let behind = self.open.range((Bound::Excluded(entry), Bound::Unbounded));
         let begun =
@@ -105,7 +109,8 @@ impl Joined {
         chunks.filter(|&chunk| chunk <= entry).collect()
     }
 
-    /// Whether a message that begins with these chunks is known to end up to this entry.
+    /// Returns whether the message that starts with the chunks `begin` is known to end at or before
+    /// `entry`.
     pub(super) fn ends_by(&self, begin: &[EntryId], entry: EntryId) -> bool {
         let Some(&first) = begin.first().filter(|&&first| first <= entry) else {
             return false;
@@ -116,14 +121,15 @@ impl Joined {
             .any(|chunks| chunks.first() == Some(&first))
     }
 
-    /// The other chunks of an acknowledged message to which this one belongs.
+    /// Returns all chunk entries of the acknowledged message that contains `chunk`, if any.
     pub(super) fn ended_with(&self, chunk: EntryId) -> Option<Vec<EntryId>> {
         let mut later = self.ended.range(chunk..).map(|(_, ended)| ended);
         let found = later.find(|ended| ended.acknowledged && ended.chunks.contains(&chunk));
         found.map(|ended| ended.chunks.clone())
     }
 
-    /// A message was acknowledged whose chunks are not known: all will be when it is whole.
+    /// Records the acknowledgment of a message whose chunks are unknown. They are acknowledged once
+    /// the message has been reassembled.
     pub(super) fn end_unknown(&mut self, last: EntryId) {
         if self.ended_unknown.contains(&last) {
             return;
@@ -134,14 +140,14 @@ impl Joined {
         self.ended_unknown.push_back(last);
     }
 
-    /// Forgets that a message was acknowledged whose chunks are not known; whether it was.
+    /// Removes a message recorded by `end_unknown`, and returns whether it was recorded.
     pub(super) fn take_unknown(&mut self, last: EntryId) -> bool {
         let at = self.ended_unknown.iter().position(|&ended| ended == last);
         at.is_some_and(|at| self.ended_unknown.remove(at).is_some())
     }
 
-    /// The subscription was moved: what was acknowledged is not any more. Which chunks make a message stays true, and copies that the
-    /// application holds may still be acknowledged.
+    /// Handles a seek, which invalidates all acknowledgments. The chunk entries are kept, because
+    /// the application may still acknowledge messages that it holds.
     pub(super) fn moved(&mut self) {
         for (last, chunks) in std::mem::take(&mut self.open) {
             self.keep_ended(last, chunks, false);
@@ -216,14 +222,14 @@ mod tests {
             assert_eq!(joined.get(at(last)), Some(&[at(last - 1), at(last)][..]));
         }
         assert_eq!((joined.ended_chunks, joined.by_age.len()), (6, 3));
-        // To end again is to be young again.
+        // Acknowledging a message again makes it the most recent for eviction.
         joined.end(at(3));
         joined.end(at(7));
         assert_eq!(
             (joined.get(at(11)), joined.get(at(5)).is_some()),
             (None, true)
         );
-        // One larger than all there is room for is not kept at all.
+        // A message with more chunks than the whole limit is not remembered.
         joined.ended(at(50), (40..=50).map(at).collect());
         assert_eq!((joined.ended_chunks, joined.ended.len()), (0, 0));
         assert!(joined.by_age.is_empty());

@@ -1,4 +1,4 @@
-//! A message as it comes out of the consumer.
+//! The received message that the consumer's state machine hands to the application.
 
 use std::sync::Arc;
 
@@ -8,12 +8,13 @@ use vela_proto::{Exact, KeyValue, MessageIdData, MessageMetadata, SingleMessageM
 
 use crate::MessageId;
 
-/// Ledger and entry: what the broker redelivers and, without batch-index acknowledgement, acknowledges.
+/// The position of an entry. Entries are the unit of redelivery and, without batch-index
+/// acknowledgment, of acknowledgment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct EntryId {
-    /// Ledger.
+    /// The ledger id.
     pub ledger: u64,
-    /// Entry in the ledger.
+    /// The entry id within the ledger.
     pub entry: u64,
 }
 
@@ -37,30 +38,32 @@ impl From<MessageId> for EntryId {
     }
 }
 
-/// A message for the application.
+/// A received message for the application.
 ///
-/// To the protocol a string is any bytes, and clients of C++ and Go send what they are given. Each has a text here, in which bytes that are no UTF-8
-/// stand by their digits, `caf\xe9` as `caf\u{fffd}E9`; [`strings`](Self::strings) has them as they were sent. Its payload shares memory with what was received; its permit does not go with it.
+/// In the protocol a string can be any bytes, and the C++ and Go clients send them unchecked. Every
+/// string is available here as text, with invalid UTF-8 bytes escaped by their hex digits:
+/// `caf\xe9` becomes `caf\u{fffd}E9`. [`strings`](Self::strings) returns the original bytes. The
+/// payload shares memory with the receive buffer. The message holds no flow permit.
 #[derive(Debug, Clone)]
 pub struct ReceivedMessage {
-    /// Topic or partition it came from.
+    /// The topic or partition that the message came from.
     pub topic: Arc<str>,
-    /// Where it lies; for a chunked message, its last chunk.
+    /// The message id. For a chunked message, this is the position of its last chunk.
     pub id: MessageId,
-    /// The payload, decompressed; as sent if `encrypted`.
+    /// The decompressed payload, or the payload as sent if `encrypted` is set.
     pub payload: Bytes,
     /// Metadata of the entry.
     pub metadata: Arc<MessageMetadata>,
     /// Metadata of the message within its batch.
     pub single: Option<SingleMessageMetadata>,
-    /// How often the broker delivered it before.
+    /// Number of times that the broker has delivered the message before.
     pub redelivery_count: u32,
     /// Whether the payload is still encrypted (`CryptoFailureAction::Consume`).
     pub encrypted: bool,
 }
 
 impl ReceivedMessage {
-    /// Its partition key as text.
+    /// Returns the message's partition key as text.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match &self.single {
@@ -69,7 +72,8 @@ impl ReceivedMessage {
         }
     }
 
-    /// Its strings as they were sent, if not all of them are UTF-8. Of a message in a batch they are without the producer's name.
+    /// Returns the message's strings as originally sent, if any is not valid UTF-8. For a message
+    /// in a batch, they exclude the producer name.
     #[must_use]
     pub fn strings(&self) -> Option<&Strings> {
         match &self.single {
@@ -78,7 +82,7 @@ impl ReceivedMessage {
         }
     }
 
-    /// Whether the key is bytes in base64.
+    /// Returns whether the key is base64-encoded bytes.
     #[must_use]
     pub fn key_is_base64(&self) -> bool {
         match &self.single {
@@ -87,7 +91,7 @@ impl ReceivedMessage {
         }
     }
 
-    /// The key that orders it in Key_Shared, if it has one of its own.
+    /// Returns the message's ordering key for Key_Shared subscriptions, if set.
     #[must_use]
     pub fn ordering_key(&self) -> Option<&Bytes> {
         match &self.single {
@@ -96,7 +100,7 @@ impl ReceivedMessage {
         }
     }
 
-    /// Its properties.
+    /// Returns the message's properties.
     #[must_use]
     pub fn properties(&self) -> &[KeyValue] {
         match &self.single {
@@ -105,20 +109,20 @@ impl ReceivedMessage {
         }
     }
 
-    /// A property by name.
+    /// Returns the value of the property `name`.
     #[must_use]
     pub fn property(&self, name: &str) -> Option<&str> {
         let found = self.properties().iter().find(|pair| pair.key == name);
         found.map(|pair| pair.value.as_str())
     }
 
-    /// When the producer sent it, in milliseconds since 1970.
+    /// Returns the time at which the producer sent the message, as Unix time in milliseconds.
     #[must_use]
     pub fn publish_time(&self) -> u64 {
         self.metadata.publish_time
     }
 
-    /// What the application set as its time, in milliseconds since 1970.
+    /// Returns the event time set by the producing application, as Unix time in milliseconds.
     #[must_use]
     pub fn event_time(&self) -> Option<u64> {
         let time = match &self.single {
@@ -128,7 +132,7 @@ impl ReceivedMessage {
         time.filter(|&time| time > 0)
     }
 
-    /// The producer's number of it.
+    /// Returns the sequence id that the producer assigned to the message.
     #[must_use]
     pub fn sequence_id(&self) -> u64 {
         self.single
@@ -137,7 +141,7 @@ impl ReceivedMessage {
             .unwrap_or(self.metadata.sequence_id)
     }
 
-    /// Whether it has no value at all, as opposed to an empty one.
+    /// Returns whether the value is null, as opposed to empty.
     #[must_use]
     pub fn is_null(&self) -> bool {
         match &self.single {
@@ -146,22 +150,25 @@ impl ReceivedMessage {
         }
     }
 
-    /// Name of its producer.
+    /// Returns the name of the message's producer.
     #[must_use]
     pub fn producer_name(&self) -> &str {
         &self.metadata.producer_name
     }
 
-    /// Version of the schema it was written with.
+    /// Returns the version of the schema that the message was written with.
     #[must_use]
     pub fn schema_version(&self) -> Option<&Bytes> {
         self.metadata.schema_version.as_ref()
     }
 
-    /// The payload, if [`Client::unpack_lazily`](crate::Client::unpack_lazily) has left it compressed. It is verified.
+    /// Returns a decompression stream for the payload, if
+    /// [`Client::unpack_lazily`](crate::Client::unpack_lazily) has left it compressed. The payload
+    /// has already been verified.
     #[must_use]
     pub fn compressed(&self) -> Option<Stream<'_>> {
-        // A decompressed payload has the announced size, so it is no stream.
+        // An already decompressed payload has the announced uncompressed size, so `stream_of`
+        // returns `None` for it.
         stream_of(&self.metadata, &self.payload)
     }
 
@@ -170,7 +177,8 @@ impl ReceivedMessage {
     }
 }
 
-/// The payload of an entry, if it is one whole message that can be decompressed in pieces.
+/// Returns a decompression stream for an entry's payload, if the entry is a single complete message
+/// that can be decompressed incrementally.
 pub(super) fn stream_of<'a>(metadata: &MessageMetadata, payload: &'a [u8]) -> Option<Stream<'a>> {
     let is_whole = metadata.num_messages_in_batch.is_none()
         && metadata.num_chunks_from_msg() <= 1
@@ -179,12 +187,12 @@ pub(super) fn stream_of<'a>(metadata: &MessageMetadata, payload: &'a [u8]) -> Op
     Stream::new(metadata.compression(), payload, size).filter(|_| is_whole)
 }
 
-/// The place in the batch, or `None` for a message that is not in one.
+/// Returns the message's index in its batch, or `None` if it is not batched.
 pub(super) fn index_of(id: &MessageId) -> Option<u32> {
     u32::try_from(id.batch_index).ok()
 }
 
-/// An identity as sent with SEEK and SUBSCRIBE.
+/// Converts a message id to the form sent in SEEK and SUBSCRIBE.
 pub(super) fn wire_id(id: &MessageId) -> MessageIdData {
     MessageIdData {
         first_chunk_message_id: None,

@@ -1,7 +1,8 @@
-//! One consumer of one topic or partition, without IO.
+//! The state machine of a consumer of one topic or partition, without IO.
 //!
-//! It lives longer than its place at a broker: each SUBSCRIBE begins an *incarnation* with an empty receiver queue and an account of
-//! permits of its own. What outlives incarnations is what the application did: acknowledgements, what it took, where it sought to.
+//! A consumer outlives its registration at a broker. Each SUBSCRIBE starts a new *incarnation* with
+//! an empty receiver queue and its own permit accounting. The application's actions persist across
+//! incarnations: acknowledgments, the last received message, and seek targets.
 
 mod acknowledging;
 mod acks;
@@ -52,27 +53,28 @@ use position::Position;
 use queued::Queued;
 use timers::Timers;
 
-/// Nanoseconds of a clock that never goes back.
+/// A time in nanoseconds of a monotonic clock.
 pub type Nanos = u64;
 
-/// Names a call of the application until it is answered.
+/// Identifies an application call until it is completed.
 pub type Call = u64;
 
 /// The connection a consumer writes to.
 pub trait Wire {
-    /// A request id not yet used on this connection.
+    /// Returns a request id not yet used on this connection.
     fn request_id(&mut self) -> u64;
-    /// Sends a command, behind all before it.
+    /// Queues a command after all earlier commands.
     fn command(&mut self, command: BaseCommand);
 }
 
-/// What the other side sent breaks the protocol: the connection is to be closed, and nothing is returned for the command.
+/// A protocol violation by the broker. The connection must be closed, and no permits are returned
+/// for the offending command.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("consumer {consumer}: {what}")]
 pub struct Violation {
-    /// Consumer.
+    /// The consumer's id.
     pub consumer: u64,
-    /// What is wrong.
+    /// A description of the violation.
     pub what: String,
 }
 
@@ -82,83 +84,86 @@ impl From<Violation> for Error {
     }
 }
 
-/// Why an incarnation ended.
+/// The reason why the consumer is no longer subscribed at the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Detached {
-    /// The connection is gone: no request sent on it is answered any more.
+    /// The connection was lost, so no request sent on it will get a response.
     ConnectionLost,
-    /// CLOSE_CONSUMER; answers may still come.
+    /// The broker sent CLOSE_CONSUMER. Responses to earlier requests may still arrive.
     ClosedByBroker,
 }
 
-/// What a call is answered with.
+/// The successful result of an application call on a consumer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConsumerAnswer {
-    /// It is done.
+    /// The call succeeded and has no result value.
     Done,
-    /// The last message of the topic, if it holds any, and what the broker has for this subscription's position.
+    /// The result of a request for the last message id.
     LastMessageId {
-        /// Last message.
+        /// The id of the topic's last message, or `None` if the topic is empty.
         last: Option<MessageId>,
-        /// Mark-delete position.
+        /// The subscription's mark-delete position, if the broker reports it.
         mark_delete: Option<MessageId>,
     },
-    /// Whether something is there to be read.
+    /// Whether a message is available to read.
     HasMessage(bool),
 }
 
-/// What the consumer tells its owner.
+/// An event that the consumer reports to its owner.
 #[derive(Debug)]
 pub enum ConsumerEvent {
-    /// An incarnation began; `first` of this consumer.
+    /// A SUBSCRIBE succeeded.
     Subscribed {
-        /// Whether it is the first.
+        /// Whether this is the consumer's first successful SUBSCRIBE.
         first: bool,
     },
-    /// The broker refused the SUBSCRIBE; whether to try again is the owner's to decide.
+    /// The broker rejected the SUBSCRIBE. The owner decides whether to retry.
     SubscribeFailed(Error),
-    /// A call ended.
+    /// An application call has completed.
     Answer {
-        /// Which.
+        /// The id of the call.
         call: Call,
-        /// How.
+        /// The result of the call.
         result: Result<ConsumerAnswer, Error>,
     },
-    /// The receiver queue was empty and is not any more.
+    /// The receiver queue has become non-empty.
     MessagesReady,
-    /// This consumer became the active one of its Failover subscription, or ceased to be.
+    /// This consumer became, or ceased to be, the active consumer of its Failover subscription.
     Active(bool),
     /// The topic is terminated and everything was delivered.
     EndOfTopic,
-    /// Messages given up. They are to be sent to the dead-letter topic and then acknowledged, or handed back with
+    /// Messages that exceeded their redelivery limit. The owner must publish them to the
+    /// dead-letter topic and then acknowledge them, or return them with
     /// [`Consumer::dead_letters_failed`].
     DeadLetters(Vec<ReceivedMessage>),
-    /// It is closed or unsubscribed; nothing comes after this.
+    /// The consumer is closed or unsubscribed. No further events follow.
     Closed,
 }
 
-/// Counts since the consumer was made.
+/// Statistics of a consumer since its creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ConsumerStats {
-    /// MESSAGE commands.
+    /// Number of MESSAGE commands received.
     pub commands: u64,
-    /// Messages put into the receiver queue.
+    /// Number of messages put into the receiver queue.
     pub accepted: u64,
-    /// Messages the application took.
+    /// Number of messages that the application has received.
     pub taken: u64,
-    /// Commands whose checksum, metadata, compression or batch was damaged.
+    /// Number of MESSAGE commands with a corrupt checksum, metadata, compression or batch.
     pub damaged: u64,
-    /// Commands that could not be decrypted.
+    /// Number of MESSAGE commands that could not be decrypted.
     pub undecryptable: u64,
-    /// Messages not delivered because they were acknowledged already, lie before the start, were compacted or are older than a redelivery.
+    /// Number of messages skipped because they were already acknowledged, precede the start
+    /// position, were compacted out, or predate a redelivery request.
     pub skipped: u64,
-    /// Messages given up to the dead-letter topic.
+    /// Number of messages handed over for the dead-letter topic.
     pub given_up: u64,
-    /// Sum of all FLOW.
+    /// Total number of permits granted with FLOW.
     pub granted: u64,
-    /// Sum of what all commands cost.
+    /// Total number of permits used by the received MESSAGE commands.
     pub charged: u64,
-    /// Incarnations begun.
+    /// Number of SUBSCRIBE commands sent. Each starts a new incarnation of the consumer at the
+    /// broker.
     pub incarnations: u64,
 }
 
@@ -170,31 +175,35 @@ enum State {
     Closed,
 }
 
-/// A consumer; see the [module](self).
+/// The state machine of a consumer of one topic or partition. See the [module](self) documentation.
 #[derive(Debug)]
 pub struct Consumer {
     id: u64,
     config: ConsumerConfig,
     state: State,
     subscribed_before: bool,
-    /// Raised by each redelivery of everything; messages of lower ones are dropped.
+    /// The consumer epoch, incremented by each request to redeliver all messages. Messages with a
+    /// lower epoch are dropped.
     epoch: u64,
-    /// Whether everything was asked for again in this incarnation.
+    /// Whether redelivery of all messages has been requested since the last SUBSCRIBE.
     asked_again: bool,
-    /// Whether a take found nothing; what a queue of size 0 waits for.
+    /// Whether the application has tried to receive from an empty queue. With a receiver queue size
+    /// of 0, this triggers a FLOW.
     wanted: bool,
     paused: bool,
     /// See [`Client::unpack_lazily`](crate::Client::unpack_lazily).
     pub(crate) unpacks_lazily: bool,
     queue: VecDeque<Queued>,
-    /// Messages in the queue, by entry, that the application may hold already from an earlier delivery.
+    /// For each entry, the number of queued messages that the application may already hold from an
+    /// earlier delivery.
     copies: HashMap<EntryId, u32>,
-    /// The furthest entry ever put into the queue.
+    /// The highest entry ever put into the receiver queue.
     furthest: Option<EntryId>,
     ledger: Ledger,
     acks: Acks,
     batches: Batches,
-    /// What transactions have not acknowledged of each batch. `None` until the first acknowledgement in one.
+    /// The messages of each batch that no transaction has acknowledged. `None` until the first
+    /// transactional acknowledgment.
     reserved: Option<Batches>,
     chunks: Chunks,
     joined: Joined,
@@ -204,18 +213,21 @@ pub struct Consumer {
     position: Position,
     waiting: VecDeque<(Call, Request)>,
     in_flight: HashMap<u64, (Call, Request)>,
-    /// Longest wait of a call for a connection; 0: for ever.
+    /// Timeout for a call that waits for a connection; 0 disables the timeout.
     call_timeout: Nanos,
-    /// Calls that began to wait for a connection, and when their time is over. Each may have had its answer meanwhile.
+    /// The deadlines of calls that had to wait for a connection. Some of the calls may already have
+    /// completed.
     overdue: VecDeque<(Nanos, Call)>,
-    /// The incarnation whose messages are dropped because a seek is under way.
+    /// The subscription attempt (incarnation) whose messages are dropped because a seek is in
+    /// progress.
     seeking: Option<u64>,
     events: VecDeque<ConsumerEvent>,
     stats: ConsumerStats,
 }
 
 impl Consumer {
-    /// A consumer that is not subscribed yet. `id` is its number on every connection it will use.
+    /// Creates a consumer that is not yet subscribed. `id` is its consumer id on every connection
+    /// that it uses.
     #[must_use]
     pub fn new(id: u64, config: ConsumerConfig) -> Self {
         Self {
@@ -255,20 +267,21 @@ impl Consumer {
         }
     }
 
-    /// Sets how long a call waits for a connection before it fails with [`Error::Timeout`]; 0, as it is at first: for ever.
+    /// Sets how long a call waits for a connection before it fails with [`Error::Timeout`]. The
+    /// default of 0 waits forever.
     #[must_use]
     pub fn call_timeout(mut self, time: Nanos) -> Self {
         self.call_timeout = time;
         self
     }
 
-    /// Whether it is this request that subscribes it.
+    /// Returns whether `request_id` identifies this consumer's pending SUBSCRIBE.
     pub(crate) fn is_subscribing(&self, request_id: u64) -> bool {
         self.state == State::Subscribing(request_id)
     }
 
-    /// Sends SUBSCRIBE. To be called when the connection to the topic's owner stands, at first and after each
-    /// [`detached`](Self::detached) or [`ConsumerEvent::SubscribeFailed`].
+    /// Sends SUBSCRIBE. Call this once the connection to the topic's owner is ready: initially, and
+    /// after each [`detached`](Self::detached) or [`ConsumerEvent::SubscribeFailed`].
     pub fn subscribe(&mut self, _now: Nanos, wire: &mut impl Wire) {
         if self.state != State::Detached {
             return;
@@ -291,7 +304,8 @@ impl Consumer {
         ));
     }
 
-    /// The answer to a request of this consumer; whether it was one.
+    /// Handles the broker's response to a request. Returns `false` if the request was not this
+    /// consumer's.
     pub fn handle_answer(
         &mut self,
         now: Nanos,
@@ -323,13 +337,15 @@ impl Consumer {
         self.overdue.clear();
         let first = !std::mem::replace(&mut self.subscribed_before, true);
         self.events.push_back(ConsumerEvent::Subscribed { first });
-        // Acknowledgements first: what they name is not delivered again.
+        // Send acknowledgments before granting permits, so that the acknowledged messages are not
+        // redelivered.
         self.flush_acks(wire);
         self.send_waiting(now, wire);
         self.flow(wire);
     }
 
-    /// Forgets what the broker has delivered and will deliver again, and the permits of it.
+    /// Discards the queued messages, which the broker will redeliver, and resets the permit
+    /// accounting.
     fn forget_deliveries(&mut self) {
         self.ledger.begin();
         self.queue.clear();
@@ -339,7 +355,8 @@ impl Consumer {
         self.ack_timeouts.clear();
     }
 
-    /// This incarnation is over. Its messages that were not taken will come again, its permits are void.
+    /// Handles the loss of the subscription at the broker. Queued messages are dropped and will be
+    /// redelivered, and their permits are invalid.
     pub fn detached(&mut self, now: Nanos, why: Detached) {
         if self.state == State::Closed {
             return;
@@ -349,7 +366,8 @@ impl Consumer {
         self.dead_letters.detached();
         self.acks.detached();
         if self.config.batch_index_ack {
-            // The broker keeps what it was told, and may have been moved back since.
+            // The broker stores the batch acknowledgments that were sent, and the subscription may
+            // since have been reset, so keep only the unsent ones.
             let acks = &self.acks;
             self.batches.retain(|entry| acks.is_pending(entry));
         }
@@ -361,7 +379,7 @@ impl Consumer {
         }
     }
 
-    /// Anything the broker sends for this consumer that is not a message nor an answer.
+    /// Handles a broker command for this consumer that is neither a MESSAGE nor a response.
     pub fn handle_command(&mut self, _now: Nanos, command: &BaseCommand, wire: &mut impl Wire) {
         if let Some(change) = &command.active_consumer_change {
             self.events
@@ -372,7 +390,8 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// Takes the next message. Its permit goes back; its memory and its acknowledgement are the application's now.
+    /// Removes the next message from the receiver queue and returns its permit for the next FLOW.
+    /// The application must acknowledge the message.
     pub fn take(&mut self, now: Nanos, wire: &mut impl Wire) -> Option<ReceivedMessage> {
         let Some(mut first) = self.queue.pop_front() else {
             self.wanted = true;
@@ -396,19 +415,19 @@ impl Consumer {
         Some(message)
     }
 
-    /// Full name of its topic or partition.
+    /// Returns the full name of the consumer's topic or partition.
     #[must_use]
     pub fn topic(&self) -> &str {
         &self.config.topic
     }
 
-    /// Messages that can be taken at once.
+    /// Returns the number of messages in the receiver queue.
     #[must_use]
     pub fn queued(&self) -> usize {
         self.queue.iter().map(|q| q.permits.count() as usize).sum()
     }
 
-    /// Payload bytes of the messages that can be taken at once.
+    /// Returns the total payload size of the messages in the receiver queue, in bytes.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.queue.iter().map(Queued::payload_bytes).sum()
@@ -418,25 +437,27 @@ impl Consumer {
         self.chunks.announced_bytes()
     }
 
-    /// Approximate bytes of the timers and ack sets of unacknowledged messages, and of the ids of chunks.
+    /// Returns the approximate bytes used by the timers and ack sets of unacknowledged messages,
+    /// and by chunk ids.
     pub(crate) fn bookkeeping_bytes(&self) -> usize {
         let reserved = self.reserved.as_ref().map_or(0, Batches::bytes);
         let timers = self.nacks.bytes() + self.ack_timeouts.bytes();
         timers + self.batches.bytes() + reserved + self.chunks.bookkeeping_bytes()
     }
 
-    /// The broker sends nothing more than it has permits for.
+    /// Stops granting permits. The broker may still use the permits that it has.
     pub fn pause(&mut self) {
         self.paused = true;
     }
 
-    /// Ends [`pause`](Self::pause): the permits collected since are sent.
+    /// Resumes after [`pause`](Self::pause), and grants the permits accumulated in the meantime.
     pub fn resume(&mut self, wire: &mut impl Wire) {
         self.paused = false;
         self.flow(wire);
     }
 
-    /// Messages of an entry are not in the queue any more.
+    /// Updates the count of redelivered copies after messages of an entry have left the receiver
+    /// queue.
     fn left_queue(&mut self, entry: EntryId, copy: bool, messages: u32) {
         if copy && let Some(count) = self.copies.get_mut(&entry) {
             *count -= messages;
@@ -446,7 +467,7 @@ impl Consumer {
         }
     }
 
-    /// Sends the permits that came together, if they are enough.
+    /// Sends FLOW if enough permits have accumulated.
     fn flow(&mut self, wire: &mut impl Wire) {
         if self.state != State::Ready || self.paused {
             return;
@@ -472,7 +493,7 @@ impl Consumer {
             .push_back(ConsumerEvent::Answer { call, result });
     }
 
-    /// Does what is due.
+    /// Handles the timers that have expired by `now`.
     pub fn handle_timeout(&mut self, now: Nanos, wire: &mut impl Wire) {
         if self.acks.deadline().is_some_and(|due| due <= now) {
             self.flush_acks(wire);
@@ -482,7 +503,7 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is to be called.
+    /// Returns the time at which [`handle_timeout`](Self::handle_timeout) must next be called.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Nanos> {
         let times = [
@@ -495,51 +516,52 @@ impl Consumer {
         times.into_iter().flatten().min()
     }
 
-    /// What happened since.
+    /// Returns the next pending event.
     pub fn poll_event(&mut self) -> Option<ConsumerEvent> {
         self.events.pop_front()
     }
 
-    /// Its number on its connection.
+    /// Returns the consumer id used on the connection.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// Its settings.
+    /// Returns the consumer's settings.
     #[must_use]
     pub fn config(&self) -> &ConsumerConfig {
         &self.config
     }
 
-    /// Whether the broker knows it now.
+    /// Returns whether the consumer is currently subscribed at the broker.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.state == State::Ready
     }
 
-    /// Whether it is closed for good.
+    /// Returns whether the consumer is permanently closed.
     #[must_use]
     pub fn is_closed(&self) -> bool {
         self.state == State::Closed
     }
 
-    /// Its counts.
+    /// Returns the consumer's statistics.
     #[must_use]
     pub fn stats(&self) -> ConsumerStats {
         self.stats
     }
 
-    /// The account of permits of this incarnation, checked: all that was received was returned or is held by a queued message.
+    /// Checks and returns the permit accounting since the last SUBSCRIBE. Every used permit must
+    /// have been returned or be held by a queued message.
     ///
     /// # Errors
-    /// If it does not add up, which would be a fault of this client.
+    /// If the counts are inconsistent, which would be a bug in this client.
     pub fn audit(&self) -> Result<Audit, String> {
         self.ledger.audit(self.queued() as u64)
     }
 }
 
-/// Whether a request that failed so may succeed when it is sent again after a while.
+/// Returns whether a request that failed with `error` may succeed if it is retried later.
 #[must_use]
 pub fn is_retriable(error: &Error) -> bool {
     match error {

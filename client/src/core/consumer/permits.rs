@@ -1,12 +1,15 @@
-//! Permits: what the broker charged for each command, and its way back.
+//! Flow control accounting: the permits that the broker charges for each MESSAGE, and their return
+//! with FLOW.
 //!
-//! One MESSAGE costs the consumer `P` permits at the broker, and exactly `P` must come back with FLOW: fewer, and delivery stalls
-//! in the end; more, and the queue's bound is gone (PIP-491). So permits are values: a command's are created once, divided, and
-//! given back once. They cannot be copied.
+//! A MESSAGE costs the consumer `P` permits at the broker, and exactly `P` must be returned. With
+//! fewer, delivery eventually stalls. With more, the receiver queue is no longer bounded (PIP-491).
+//! Permits are therefore values that cannot be cloned: they are created once per command, split
+//! among its messages, and returned once.
 
 use super::ackset::AckSet;
 
-/// Permits of one incarnation of the consumer at the broker. Must be given back to the [`Ledger`], or moved on.
+/// Flow permits used since one SUBSCRIBE (incarnation) of the consumer. They must be passed on or
+/// returned to the [`Ledger`].
 #[derive(Debug)]
 #[must_use = "permits that are dropped never go back to the broker"]
 pub struct Permits {
@@ -15,7 +18,7 @@ pub struct Permits {
 }
 
 impl Permits {
-    /// Takes one out, if one is left.
+    /// Splits off one permit, if any remains.
     pub fn take_one(&mut self) -> Option<Self> {
         self.count = self.count.checked_sub(1)?;
         Some(Self {
@@ -24,59 +27,61 @@ impl Permits {
         })
     }
 
-    /// Adds others of the same command.
+    /// Merges in other permits of the same MESSAGE command.
     pub(super) fn join(&mut self, other: Self) {
         debug_assert_eq!(self.incarnation, other.incarnation);
         self.count += other.count;
     }
 
-    /// How many.
+    /// Returns the number of permits.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
 }
 
-/// What the accounts of an incarnation say; see [`Ledger::audit`].
+/// A snapshot of a consumer's permit accounting since its last SUBSCRIBE. See [`Ledger::audit`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Audit {
-    /// Number of the incarnation, from 1; 0 before the first.
+    /// The number of the current subscription attempt (incarnation), from 1; 0 before the first.
     pub incarnation: u64,
-    /// Sum of all FLOW sent.
+    /// Total permits granted with FLOW.
     pub granted: u64,
-    /// Sum of `P` of all commands.
+    /// Total permits used by the received MESSAGE commands.
     pub received: u64,
     /// Permits held by messages in the receiver queue.
     pub held: u64,
-    /// Permits given back, sent or not.
+    /// Permits released by messages, whether or not a FLOW has granted them again.
     pub returned: u64,
     /// Permits the next FLOW would carry.
     pub pending: u64,
 }
 
-/// The account of permits of one consumer. Each incarnation begins with an empty one.
+/// The flow permit accounting of one consumer. It is reset for each SUBSCRIBE.
 #[derive(Debug)]
 pub struct Ledger {
-    /// Permits the broker has when nothing is under way.
+    /// Number of permits that the broker has when no message is in flight or queued.
     window: u64,
     incarnation: u64,
     granted: u64,
     received: u64,
     returned: u64,
     held: u64,
-    /// Commands since the broker last had permits.
+    /// Number of MESSAGE commands received since the broker ran out of permits.
     uncovered: u32,
 }
 
-/// Commands that a broker may send when it has no permits left. What it had read from the topic by then it may well send, which is some
-/// hundred entries; more would fill the receiver queue without end.
+/// Maximum number of MESSAGE commands that a broker may send after running out of permits. It may
+/// legitimately send the few hundred entries that it had already read. Without a limit, the
+/// receiver queue could grow without bound.
 const MAX_UNCOVERED: u32 = 1_000;
 
-/// The same in messages, of batches.
+/// Maximum number of messages, counting those in batches, that a broker may send beyond its
+/// permits.
 const MAX_OVERDRAFT: u64 = 1 << 22;
 
 impl Ledger {
-    /// For a receiver queue of that size.
+    /// Creates the accounting for a receiver queue of the given size.
     pub fn new(receiver_queue_size: u32) -> Self {
         Self {
             window: u64::from(receiver_queue_size.max(1)),
@@ -89,17 +94,17 @@ impl Ledger {
         }
     }
 
-    /// The broker forgot the consumer: whatever is owed to the old incarnation is void.
+    /// Resets the accounting for a new SUBSCRIBE. Permits from the previous one become invalid.
     pub fn begin(&mut self) {
         self.incarnation += 1;
         (self.granted, self.received, self.returned, self.held) = (0, 0, 0, 0);
         self.uncovered = 0;
     }
 
-    /// Counts a command that is about to be received.
+    /// Checks, before a MESSAGE is processed, that the broker has not greatly exceeded its permits.
     ///
     /// # Errors
-    /// If the broker has sent far more than it had permits for.
+    /// If the broker has sent far more than its permits allow.
     pub fn check_cover(&mut self) -> Result<(), BadPermits> {
         let overdraft = self.received.saturating_sub(self.granted);
         if self.received < self.granted {
@@ -116,7 +121,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// A command came and cost so many.
+    /// Records a MESSAGE that cost `count` permits, and returns these permits.
     pub fn receive(&mut self, count: u32) -> Permits {
         self.received += u64::from(count);
         self.held += u64::from(count);
@@ -126,7 +131,8 @@ impl Ledger {
         }
     }
 
-    /// Permits reached their end. Those of an older incarnation are void.
+    /// Releases permits so that a FLOW can grant them again. Permits from before the last SUBSCRIBE
+    /// are ignored.
     pub fn give_back(&mut self, permits: Permits) {
         if permits.incarnation == self.incarnation {
             debug_assert!(self.held >= u64::from(permits.count));
@@ -135,34 +141,36 @@ impl Ledger {
         }
     }
 
-    /// Whether the broker has no permits left.
+    /// Returns whether the broker has no permits left.
     #[must_use]
     pub fn is_spent(&self) -> bool {
         self.received >= self.granted
     }
 
-    /// What the broker could be given now.
+    /// Returns the number of permits that could be granted to the broker now.
     #[must_use]
     pub fn pending(&self) -> u64 {
         self.window + self.returned - self.granted
     }
 
-    /// What to send with FLOW now: at least half of the queue, or anything if `eager`.
+    /// Returns the number of permits to send with FLOW now. Unless `eager` is set, waits until half
+    /// of the queue size has accumulated.
     pub fn flow(&mut self, eager: bool) -> Option<u32> {
         let pending = self.pending();
         if pending == 0 || (!eager && pending < (self.window / 2).max(1)) {
             return None;
         }
-        // A FLOW holds 31 bits.
+        // The broker reads the permits of a FLOW as a signed 32-bit number.
         let flow = u32::try_from(pending).map_or(i32::MAX as u32, |p| p.min(i32::MAX as u32));
         self.granted += u64::from(flow);
         Some(flow)
     }
 
-    /// The numbers, after checking them against each other: `received = returned + held`, and never more granted than owed.
+    /// Returns the counters after checking that `received = returned + held`, and that no more
+    /// permits were granted than available.
     ///
     /// # Errors
-    /// If they disagree, which would be a fault of this client.
+    /// If the counters are inconsistent, which would be a bug in this client.
     pub fn audit(&self, held_by_messages: u64) -> Result<Audit, String> {
         let audit = Audit {
             incarnation: self.incarnation,
@@ -185,44 +193,45 @@ impl Ledger {
     }
 }
 
-/// Why the permits of a command cannot be.
+/// The reason why the permits of a MESSAGE command are invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadPermits {
-    /// Zero, or more than 31 bits.
+    /// `message_permits` is zero or does not fit in 31 bits.
     #[error("message_permits is {0}; it must be between 1 and 2147483647")]
     OutOfRange(u32),
-    /// Not the number of messages the command delivers.
+    /// `message_permits` differs from the number of messages that the command delivers.
     #[error("message_permits is {sent}, but the command delivers {deliverable} messages")]
     Mismatch {
-        /// The field.
+        /// The value of `message_permits`.
         sent: u32,
-        /// Messages of the batch, or bits of the ack set.
+        /// Number of messages in the batch, or of set bits in the ack set.
         deliverable: u32,
     },
-    /// Far more was sent than there were permits for.
+    /// The broker has sent far more than its permits allow.
     #[error(
         "the broker has sent {commands} entries without a permit left, and {overdraft} messages more than it had permits for"
     )]
     Overdrawn {
-        /// Commands since there were permits.
+        /// Number of MESSAGE commands since the broker ran out of permits.
         commands: u32,
-        /// Messages.
+        /// Number of messages sent beyond the granted permits.
         overdraft: u64,
     },
-    /// More than the ack set has bits.
+    /// `message_permits` exceeds the number of set bits in the ack set.
     #[error("message_permits is {sent}, but the ack set has {bits} bits")]
     AboveAckSet {
-        /// The field.
+        /// The value of `message_permits`.
         sent: u32,
-        /// Set bits.
+        /// Number of set bits in the ack set.
         bits: u32,
     },
 }
 
-/// What a command cost: `message_permits`, else the set bits of the ack set, else the batch size, else 1.
+/// Returns the permits that a MESSAGE cost: `message_permits` if present, else the set bits of the
+/// ack set, else the batch size, else 1.
 ///
-/// `batch_size` is `None` if the metadata cannot be read; `trusted` says that the checksum was right, so that the number sent can
-/// be held against it.
+/// `batch_size` is `None` if the metadata cannot be read. `trusted` means that the checksum was
+/// valid, so `message_permits` can be checked against the batch size.
 pub(super) fn resolve(
     message_permits: Option<u32>,
     ack_set: Option<&AckSet>,
@@ -298,7 +307,7 @@ mod tests {
             assert!(resolve(Some(sent), Some(&partial), Some(10), true).is_err());
         }
         assert!(resolve(Some(8), Some(&partial), None, false).is_err());
-        // An unreadable entry proves nothing against the number.
+        // The batch size of a corrupt entry is not used to reject `message_permits`.
         assert_eq!(resolve(Some(9), None, Some(10), false), Ok(9));
     }
 

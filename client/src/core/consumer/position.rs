@@ -1,4 +1,5 @@
-//! Where the consumer is: what it took last, and what it must not deliver again.
+//! Tracks a consumer's read position: the last message that the application received, and the
+//! messages to skip.
 
 use vela_proto::MessageIdData;
 
@@ -6,12 +7,14 @@ use super::config::ConsumerConfig;
 use super::message::{EntryId, index_of, wire_id};
 use crate::{MessageId, StartPosition};
 
-/// Messages before it are not delivered; nor is it, unless inclusive.
+/// A lower bound on delivery. Messages before `id` are skipped, and so is `id` itself unless
+/// `inclusive` is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Floor {
     id: MessageId,
     inclusive: bool,
-    /// Whether entries before it are dropped too, which a durable subscription leaves to the broker.
+    /// Whether earlier entries are also skipped by the client. For a durable subscription, the
+    /// broker does that.
     whole: bool,
 }
 
@@ -52,51 +55,55 @@ impl Position {
         };
     }
 
-    /// The application took a message.
+    /// Records that the application has received the message `id`.
     pub(super) fn taken(&mut self, id: MessageId) {
         self.taken = Some(id);
     }
 
-    /// A seek: forgets what was taken.
+    /// Sets a new start position and forgets the last received message.
     pub(super) fn seek(&mut self, target: StartPosition) {
         self.start = named_ends(target);
         self.taken = None;
         self.set_floor();
     }
 
-    /// All messages of the new cluster come after any of the old one.
+    /// Restarts from the earliest position after a topic migration, because all messages in the new
+    /// cluster follow those in the old one.
     pub(super) fn migrated(&mut self) {
         if self.taken.is_some() || self.floor.is_some() {
             self.seek(StartPosition::Earliest);
         }
     }
 
-    /// Whether a message lies before where reading begins.
+    /// Returns whether a message precedes the start position and must be skipped.
     pub(super) fn is_before(&self, entry: EntryId, index: Option<u32>) -> bool {
         let Some(floor) = self.floor else {
             return false;
         };
         let at = EntryId::from(floor.id);
         if entry != at {
-            // The id of a part that a selector has cut out of a batch has no place among the plain ids of its ledger.
+            // An entry id with the top bits 010 denotes part of a batch extracted by a selector,
+            // and cannot be compared with ordinary entry ids.
             return floor.whole && entry < at && floor.id.entry >> 61 != 0b010;
         }
         match (index, index_of(&floor.id)) {
             (Some(index), Some(first)) => index < first || (index == first && !floor.inclusive),
-            // The whole entry is named.
+            // Without a batch index, the id refers to the whole entry.
             _ => !floor.inclusive,
         }
     }
 
-    /// What a reader took last.
+    /// For a reader (non-durable subscription), returns the entry of the last received message.
     pub(super) fn taken_by_reader(&self) -> Option<EntryId> {
         self.taken.filter(|_| !self.durable).map(EntryId::from)
     }
 
-    /// What a SUBSCRIBE names as its start: only the position of a reader is the client's to keep. `begun` is the first chunk before it
-    /// of a message that ends behind it: reading begins there, and what was taken is dropped.
+    /// Returns the start message id for SUBSCRIBE. Only readers send one, because the broker keeps
+    /// a durable subscription's position. `begun` is the first chunk of a message that straddles
+    /// the position. Reading then restarts at that chunk, and already received messages are
+    /// skipped.
     pub(super) fn subscribe(&mut self, begun: Option<EntryId>) -> Option<MessageIdData> {
-        // The id of a non-persistent message names no position.
+        // The id of a non-persistent message does not identify a position.
         if self.durable || !self.persistent {
             return None;
         }
@@ -114,8 +121,8 @@ impl Position {
         Some(wire_start(self.start))
     }
 
-    /// Whether the topic holds something behind this position, when `last` is its last message and `mark_delete` the position
-    /// the broker has for this consumer.
+    /// Returns whether the topic has a message after this position. `last` is the topic's last
+    /// message, and `mark_delete` is the broker's position for this consumer.
     pub(super) fn is_behind(&self, last: &MessageId, mark_delete: Option<&MessageId>) -> bool {
         if let Some(taken) = self.taken {
             return order(last) > order(&taken);
@@ -123,7 +130,7 @@ impl Position {
         match self.start {
             StartPosition::Earliest => true,
             StartPosition::Message { id, inclusive } => {
-                // An id without index means its whole entry.
+                // An id without a batch index refers to its whole entry.
                 let (last, id) = (order(last), order(&id));
                 let same = last.0 == id.0 && last.1 == id.1 && (id.2 < 0 || id.2 == last.2);
                 if same { inclusive } else { last > id }
@@ -136,12 +143,14 @@ impl Position {
     }
 }
 
-/// Order in the topic. The first position of a ledger is before its entry 0.
+/// Returns a sort key for topic order. The entry id is signed, so that the start of a ledger (entry
+/// -1) sorts before entry 0.
 fn order(id: &MessageId) -> (u64, i64, i32) {
     (id.ledger, id.entry as i64, id.batch_index)
 }
 
-/// The two ends by their names, however they were written.
+/// Normalizes the special earliest and latest message ids to the corresponding `StartPosition`
+/// variants.
 fn named_ends(start: StartPosition) -> StartPosition {
     match start {
         StartPosition::Message { id, .. } if id == MessageId::EARLIEST => StartPosition::Earliest,
@@ -150,7 +159,8 @@ fn named_ends(start: StartPosition) -> StartPosition {
     }
 }
 
-/// As the protocol writes a start. A time begins at the first message there is: the seek to it follows, and nothing may be missed.
+/// Converts a start position to the protocol's message id. A time maps to the earliest message, so
+/// that nothing is missed before the subsequent seek.
 pub(super) fn wire_start(start: StartPosition) -> MessageIdData {
     match named_ends(start) {
         StartPosition::Earliest | StartPosition::Time(_) => wire_id(&MessageId::EARLIEST),

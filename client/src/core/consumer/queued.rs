@@ -1,6 +1,8 @@
-//! An item of the receiver queue: a message, and perhaps the rest of its batch.
+//! An item of the receiver queue: a decoded message, optionally followed by the still encoded rest
+//! of its batch.
 //!
-//! A decoded message takes some hundred bytes, for as few as six in a batch. So the end of a large batch stays encoded.
+//! A decoded message takes a few hundred bytes, but as few as six in a batch. So the tail of a
+//! large batch stays encoded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,18 +16,19 @@ use crate::MessageId;
 #[derive(Debug)]
 pub(super) struct Queued {
     pub(super) message: ReceivedMessage,
-    /// One for the message, and one for each of the rest.
+    /// One permit for `message`, and one for each message in `rest`.
     pub(super) permits: Permits,
-    /// Whether the application may hold them already.
+    /// Whether the application may already hold these messages from an earlier delivery.
     pub(super) copy: bool,
     rest: Option<Box<Rest>>,
 }
 
-/// Messages that were decoded once, and are decoded again when their turn comes.
+/// The remaining messages of a batch. They were validated on arrival, and each is decoded again
+/// when it reaches the front of the queue.
 #[derive(Debug)]
 struct Rest {
     batch: Bytes,
-    /// The index and the offset of each.
+    /// The batch index and the byte offset of each remaining message.
     places: VecDeque<(i32, u32)>,
 }
 
@@ -62,7 +65,7 @@ impl Queued {
         }
     }
 
-    /// Adds a later message of the same batch, which begins at `offset`.
+    /// Appends a later message of the same batch, which starts at byte `offset`.
     pub(super) fn append(&mut self, batch: &Bytes, id: MessageId, offset: u32, permit: Permits) {
         let rest = self.rest.get_or_insert_with(|| {
             let places = VecDeque::with_capacity(id.batch_size.abs_diff(id.batch_index) as usize);
@@ -83,7 +86,7 @@ impl Queued {
         self.message.payload.len() + self.rest.as_deref().map_or(0, of_rest)
     }
 
-    /// Leaves only the first message here, and returns the others.
+    /// Keeps only the first message in this item, and returns the remaining messages as a new item.
     pub(super) fn split_off(&mut self) -> Option<Self> {
         let mut rest = self.rest.take()?;
         let (message, own) = (rest.pop(&self.message)?, self.permits.take_one()?);
@@ -95,7 +98,8 @@ impl Queued {
         })
     }
 
-    /// What is left without the messages that are `gone`. Their permits go back.
+    /// Removes the messages for which `gone` returns `true`, releasing their permits. Returns the
+    /// remaining item, if any.
     pub(super) fn without(
         mut self,
         gone: impl Fn(&MessageId) -> bool,

@@ -1,4 +1,5 @@
-//! MESSAGE commands: what each cost is settled first, then where each of its permits goes.
+//! Handles MESSAGE commands: determines each command's permits, then unpacks its messages and
+//! assigns the permits to them.
 
 use std::sync::Arc;
 
@@ -20,31 +21,34 @@ use super::{
 };
 use crate::MessageId;
 
-/// Most messages of a batch; a larger one counts as damaged.
+/// Maximum number of messages in a batch. A larger batch is treated as corrupt.
 const MAX_BATCH: u32 = 1 << 20;
-/// The messages of a batch stay encoded in the queue once their metadata has reached this many bytes.
+/// Once the decoded metadata of a batch reaches this many bytes, its remaining messages stay
+/// encoded in the queue.
 const DECODED_METADATA: usize = 64 << 10;
-/// Least bytes a message takes in a batch, without its content.
+/// Minimum overhead of a message in a batch, in bytes.
 const MIN_BATCHED: usize = 6;
-/// How often the wait for the predecessors of a chunk doubles, and its end.
+/// Maximum number of doublings of the redelivery delay for a chunk whose earlier chunks are
+/// missing. `ORPHAN_DELAY_MAX` caps the delay.
 const ORPHAN_DOUBLINGS: u32 = 6;
 const ORPHAN_DELAY_MAX: Nanos = 600 * SECOND;
 
-/// One command while it is worked on.
+/// The state of one MESSAGE command while it is being processed.
 struct Delivery {
     entry: EntryId,
     partition: i32,
     redelivery_count: u32,
-    /// Whether the entry was in the queue before: the application may hold some of it.
+    /// Whether the entry has been queued before, so that the application may already hold some of
+    /// its messages.
     again: bool,
     ack_set: Option<AckSet>,
     metadata: Arc<MessageMetadata>,
-    /// What the command still owns; the rest belongs to messages in the queue.
+    /// The command's permits that have not been assigned to queued messages.
     permits: Permits,
     given_up: Vec<ReceivedMessage>,
 }
 
-/// The kinds of messages that a batch had.
+/// The kinds of messages found while unpacking a batch.
 #[derive(Clone, Copy, Default)]
 struct Found {
     accepted: bool,
@@ -66,10 +70,11 @@ impl Delivery {
 }
 
 impl Consumer {
-    /// A MESSAGE for this consumer, with what stands behind the command.
+    /// Handles a MESSAGE for this consumer. `rest` is the entry that follows the command.
     ///
     /// # Errors
-    /// If its permits cannot be right. Nothing of it was delivered or returned then; the connection is to be closed.
+    /// If the command's permits are invalid. No message is then delivered, no permit is returned,
+    /// and the connection must be closed.
     pub fn handle_message(
         &mut self,
         now: Nanos,
@@ -77,7 +82,7 @@ impl Consumer {
         rest: Bytes,
         wire: &mut impl Wire,
     ) -> Result<(), Violation> {
-        // Nothing is owed for what an incarnation that is gone was sent.
+        // Ignore messages for an earlier subscription attempt. No permits are owed for them.
         if self.state != State::Ready {
             return Ok(());
         }
@@ -148,7 +153,7 @@ impl Consumer {
         };
         let payload = rest.slice_ref(parsed.payload);
         let result = self.open(now, &mut delivery, payload, wire);
-        // Whatever the command still owns goes back, once, here.
+        // This is the only place that releases the permits not assigned to queued messages.
         self.ledger.give_back(delivery.permits);
         self.given_up(delivery.given_up);
         result
@@ -161,7 +166,7 @@ impl Consumer {
         }
     }
 
-    /// Decrypts, joins and decompresses, as far as the message needs it.
+    /// Handles the encryption, chunk reassembly and decompression of a payload, as required.
     fn open(
         &mut self,
         now: Nanos,
@@ -242,7 +247,8 @@ impl Consumer {
         }
     }
 
-    /// Adds a chunk; the whole message when it was the last.
+    /// Adds a chunk. If it completes the message, returns the payload and the entries of all
+    /// chunks.
     fn join(
         &mut self,
         now: Nanos,
@@ -271,7 +277,8 @@ impl Consumer {
             Chunk::Orphan { abandoned, dropped } => {
                 self.stats.skipped += 1;
                 let entries = dropped.into_iter().chain([entry]);
-                // What came of an acknowledged message is what the acknowledgement did not reach in time, or not at all.
+                // The chunk belongs to an acknowledged message, so the acknowledgment was late or
+                // lost. Send it again.
                 if !abandoned && let Some(whole) = self.joined.ended_with(entry) {
                     self.acks.add_whole(&whole);
                     for entry in entries {
@@ -279,7 +286,8 @@ impl Consumer {
                     }
                     self.collect_acks(now, wire);
                 } else if self.config.subscription_type.is_shared() {
-                    // Its predecessors may be on their way again, or be gone: asked for ever more rarely.
+                    // The earlier chunks may be about to be redelivered, or may be gone. Request
+                    // redelivery with exponential backoff.
                     let count = delivery.redelivery_count;
                     let delay = self.config.nack_delay(count) << count.min(ORPHAN_DOUBLINGS);
                     let due = now.saturating_add(delay.min(ORPHAN_DELAY_MAX));
@@ -287,13 +295,15 @@ impl Consumer {
                         self.nacks.set_earlier(entry, due);
                     }
                 } else if !abandoned && !self.asked_again {
-                    // In order of the topic, what is missing was before; it will not come.
+                    // This subscription type delivers in order, so the missing earlier chunks will
+                    // never arrive.
                     for entry in entries {
                         self.acks.add(entry, None);
                     }
                     self.collect_acks(now, wire);
                 } else if abandoned && metadata.chunk_id() + 1 == metadata.num_chunks_from_msg() {
-                    // All of it is there after all. Everything has to come again for it.
+                    // The last chunk of an abandoned message has arrived, so the message is
+                    // complete in the topic. Schedule a full redelivery.
                     let due = now.saturating_add(self.config.nack_delay(0));
                     self.nacks.set_earlier(entry, due);
                 }
@@ -362,7 +372,8 @@ impl Consumer {
     ) -> Result<(), Violation> {
         let entry = delivery.entry;
         let size = count.max(0).unsigned_abs();
-        // What is not there cannot be tracked: the number of messages is bounded by the bytes.
+        // Bound the claimed message count by the payload size before allocating state to track the
+        // batch.
         if size == 0 || payload.len() / MIN_BATCHED < size as usize || size > MAX_BATCH {
             self.damaged(entry, ValidationError::BatchDeSerializeError, wire);
             return Ok(());
@@ -417,13 +428,14 @@ impl Consumer {
         Ok(())
     }
 
-    /// Tells the broker about the messages of a batch that the application will not acknowledge.
+    /// Acknowledges to the broker those messages of a batch that the application will never see.
     fn end_batch(&mut self, now: Nanos, entry: EntryId, found: Found, wire: &mut impl Wire) {
         match self.batches.left(entry) {
             Left::Nothing if found.broken => {
                 self.damaged(entry, ValidationError::BatchDeSerializeError, wire);
             }
-            // Nothing of it is left for the application: acknowledged before, compacted, or before the start.
+            // No message is left for the application: all were already acknowledged, compacted out,
+            // or before the start position.
             Left::Nothing if !found.accepted => self.acks.add(entry, None),
             Left::Some(left) if found.broken => {
                 self.stats.damaged += 1;
@@ -432,7 +444,8 @@ impl Consumer {
                     self.acks.invalid(wire, entry, Some(&left), error);
                 }
             }
-            // The broker does not know of an acknowledgement that was made here: lost on its way.
+            // The broker redelivered a message that this client had acknowledged, so the
+            // acknowledgment was lost. Send it again.
             Left::Some(left) if found.acknowledged && self.config.batch_index_ack => {
                 self.acks.add(entry, Some(left));
             }
@@ -445,8 +458,9 @@ impl Consumer {
         self.dead_letters.is_handed_over(entry, Some(index))
     }
 
-    /// Puts a message into the receiver queue with a permit of the command, or gives it up. With a `place` in the batch
-    /// of the queue's last message, only that is kept.
+    /// Puts a message into the receiver queue with one of the command's permits, or hands it over
+    /// for dead-lettering. With `place`, the message is in the same batch as the queue's last item,
+    /// and only its offset is stored.
     fn accept(
         &mut self,
         delivery: &mut Delivery,
@@ -498,12 +512,14 @@ impl Consumer {
     }
 }
 
-/// Messages of the entry as its metadata says; what the broker charges for the whole of it.
+/// Returns the entry's number of messages according to its metadata, which is the permits that the
+/// whole entry costs.
 fn batch_size(metadata: &MessageMetadata) -> u32 {
     u32::try_from(metadata.num_messages_in_batch()).map_or(1, |size| size.max(1))
 }
 
-/// Whether a number of messages out of damaged metadata can be right: so many bytes must be there.
+/// Returns whether the message count in possibly corrupt metadata is plausible for the payload's
+/// size.
 fn is_plausible(
     metadata: &MessageMetadata,
     payload: &[u8],

@@ -1,21 +1,26 @@
-//! Asking for messages again: negative acknowledgement, time-out, and all at once.
+//! Redelivery requests: after a negative acknowledgment, after an acknowledgment timeout, or for
+//! all unacknowledged messages.
 
 use std::collections::HashSet;
 
 use super::{Consumer, ConsumerEvent, EntryId, Nanos, ReceivedMessage, State, Wire, commands};
 use crate::MessageId;
 
-/// Most entries one REDELIVER names.
+/// Maximum number of entries in one REDELIVER_UNACKNOWLEDGED_MESSAGES command.
 const MAX_IDS: usize = 1000;
 
 impl Consumer {
-    /// The application could not handle a message: it is asked for again after the delay for its redelivery count.
+    /// Negatively acknowledges a message. Its redelivery is requested after the delay for its
+    /// redelivery count.
     ///
-    /// The broker redelivers entries, so a batch comes back but for what was acknowledged of it. On Exclusive and Failover
-    /// everything not acknowledged comes back. A message in chunks comes back with all its chunks. If they are not known here (see
-    /// [`acknowledge`](Self::acknowledge)) it is not asked for: it was not delivered since, and comes anyway.
+    /// The broker redelivers whole entries, so all unacknowledged messages of a batch return. On
+    /// Exclusive and Failover subscriptions, all unacknowledged messages return. A chunked message
+    /// returns with all its chunks. If its chunks are unknown (see
+    /// [`acknowledge`](Self::acknowledge)), no request is sent, because the message has not been
+    /// delivered to this consumer since and will arrive anyway.
     pub fn negative_acknowledge(&mut self, now: Nanos, id: &MessageId, redelivery_count: u32) {
-        // Of an incarnation that is gone everything comes back anyway.
+        // While disconnected, no request is needed: the next SUBSCRIBE redelivers all
+        // unacknowledged messages.
         if self.state != State::Ready || !self.config.is_persistent() {
             return;
         }
@@ -24,7 +29,7 @@ impl Consumer {
         self.dead_letters.nack(id);
         if id.first_chunk.is_some() && self.joined.get(entry).is_none() {
             self.joined.take_unknown(entry);
-            // One chunk alone completes nothing.
+            // Redelivering only the last chunk could not complete the message.
             if self.config.subscription_type.is_shared() && !self.dead_letters.holds(entry) {
                 return;
             }
@@ -33,16 +38,17 @@ impl Consumer {
         self.nacks.set_earlier(entry, due);
     }
 
-    /// Asks for everything that was not acknowledged. The receiver queue is emptied.
+    /// Requests redelivery of all unacknowledged messages, and clears the receiver queue.
     pub fn redeliver_unacknowledged(&mut self, wire: &mut impl Wire) {
-        // A new incarnation is sent everything anyway.
+        // While disconnected, no request is needed: the next SUBSCRIBE redelivers all
+        // unacknowledged messages.
         if self.state != State::Ready {
             return;
         }
         self.asked_again = true;
         let shared = self.config.subscription_type.is_shared();
         if !shared {
-            // Whatever is under way belongs to the epoch before.
+            // Increment the consumer epoch, so that messages still in flight are dropped.
             self.epoch += 1;
         }
         self.clear_queue();
@@ -59,7 +65,7 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// Messages could not be stored as dead letters: they are asked for again.
+    /// Requests redelivery of messages that could not be published to the dead-letter topic.
     pub fn dead_letters_failed(&mut self, ids: &[MessageId], wire: &mut impl Wire) {
         let mut entries: Vec<EntryId> = Vec::new();
         for id in ids {
@@ -71,9 +77,11 @@ impl Consumer {
         self.redeliver(entries, wire);
     }
 
-    /// What is due by now: given up, or asked for again.
+    /// Handles the expired negative acknowledgment, acknowledgment and chunk timers by
+    /// dead-lettering the messages or requesting their redelivery.
     pub(super) fn redeliver_due(&mut self, now: Nanos, wire: &mut impl Wire) {
-        // What the broker may not send is not late: the application takes nothing.
+        // While the broker has no permits it cannot send the missing chunks, so incomplete messages
+        // must not expire.
         if self.state == State::Ready && self.ledger.is_spent() {
             self.chunks.postpone(now);
         }
@@ -109,14 +117,15 @@ impl Consumer {
         }
     }
 
-    /// Chunks of messages that were given up incomplete.
+    /// Acknowledges, or schedules the redelivery of, the chunks of abandoned incomplete messages.
     pub(super) fn abandon_chunks(
         &mut self,
         now: Nanos,
         entries: Vec<EntryId>,
         wire: &mut impl Wire,
     ) {
-        // What is left of a message that was acknowledged: the acknowledgement reached some of its chunks.
+        // Chunks of an already acknowledged message remain if the acknowledgment reached only some
+        // of them. Acknowledge them again.
         let (ended, entries): (Vec<_>, Vec<_>) = entries
             .into_iter()
             .partition(|&entry| self.joined.ended_with(entry).is_some());
@@ -124,7 +133,8 @@ impl Consumer {
         if self.config.auto_ack_oldest_chunked_message {
             self.acks.add_whole(&entries);
         } else if self.config.subscription_type.is_shared() {
-            // Elsewhere everything would have to come again, and be given up again, until its last chunk comes.
+            // Only on shared subscriptions. Other types would redeliver everything and abandon the
+            // message again, so they wait for its last chunk.
             let due = now.saturating_add(self.config.nack_delay(0));
             for entry in entries {
                 self.nacks.set_earlier(entry, due);
@@ -140,13 +150,15 @@ impl Consumer {
         if !self.config.subscription_type.is_shared() {
             return self.redeliver_unacknowledged(wire);
         }
-        // What was acknowledged of a batch must not come back with the rest.
+        // Send pending acknowledgments first, so that the acknowledged messages of a batch are not
+        // redelivered.
         self.flush_acks(wire);
         let gone: HashSet<_> = entries.iter().copied().collect();
         self.drop_queued(|id| gone.contains(&EntryId::from(*id)));
         let mut all = Vec::with_capacity(entries.len());
         for entry in entries {
-            // Kept: the application may still acknowledge what it holds.
+            // The chunk list stays tracked, because the application may still acknowledge the copy
+            // that it holds.
             match self.joined.get(entry) {
                 Some(chunks) => all.extend(chunks),
                 None => all.push(entry),
@@ -158,7 +170,7 @@ impl Consumer {
         self.flow(wire);
     }
 
-    /// Drops all messages that were not taken; their permits go back.
+    /// Drops all messages in the receiver queue and releases their permits.
     pub(super) fn clear_queue(&mut self) {
         self.drop_queued(|_| true);
     }

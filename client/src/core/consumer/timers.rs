@@ -1,11 +1,12 @@
-//! Entries that are to be asked for again at some time: negatively acknowledged ones, and those not acknowledged in time.
+//! Redelivery timers for entries that were negatively acknowledged or may reach their
+//! acknowledgment timeout.
 
 use std::collections::{BTreeSet, HashMap};
 
 use super::Nanos;
 use super::message::EntryId;
 
-/// Entries by the time they are due. Each entry has one time.
+/// A set of entries ordered by deadline, with one deadline per entry.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     by_time: BTreeSet<(Nanos, EntryId)>,
@@ -13,7 +14,7 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// Sets the time of an entry, instead of any before.
+    /// Sets an entry's deadline, replacing any previous deadline.
     pub(super) fn set(&mut self, entry: EntryId, due: Nanos) {
         if let Some(old) = self.due.insert(entry, due) {
             self.by_time.remove(&(old, entry));
@@ -21,7 +22,7 @@ impl Timers {
         self.by_time.insert((due, entry));
     }
 
-    /// Sets the time of an entry unless it has one that is earlier.
+    /// Sets an entry's deadline, unless it already has an earlier deadline.
     pub(super) fn set_earlier(&mut self, entry: EntryId, due: Nanos) {
         if self.due.get(&entry).is_none_or(|&old| due < old) {
             self.set(entry, due);
@@ -34,7 +35,7 @@ impl Timers {
         }
     }
 
-    /// Forgets all entries up to this one.
+    /// Removes the timers of all entries up to and including `last`.
     pub(super) fn remove_through(&mut self, last: EntryId) {
         let ended: Vec<_> = self.due.keys().copied().filter(|&e| e <= last).collect();
         for entry in ended {
@@ -42,7 +43,7 @@ impl Timers {
         }
     }
 
-    /// Approximate bytes in memory: both collections are about half full.
+    /// Returns the approximate memory usage in bytes, assuming that both collections are half full.
     pub(super) fn bytes(&self) -> usize {
         self.due.len() * 4 * size_of::<(Nanos, EntryId)>()
     }
@@ -51,7 +52,7 @@ impl Timers {
         self.by_time.first().map(|(due, _)| *due)
     }
 
-    /// Takes out what is due.
+    /// Removes and returns the entries whose deadline has passed.
     pub(super) fn expired(&mut self, now: Nanos) -> Vec<EntryId> {
         let mut expired = Vec::new();
         while let Some(&(due, entry)) = self.by_time.first()

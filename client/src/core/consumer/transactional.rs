@@ -1,5 +1,6 @@
-//! Acknowledgements in a transaction. They are sent at once and always answered. The consumer does not remember them
-//! as it does others, since an abort brings their messages back.
+//! Transactional acknowledgments. They are sent immediately and always wait for a response. Unlike
+//! other acknowledgments, they are not used to skip redelivered messages, because an abort
+//! redelivers their messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,8 +39,9 @@ impl TransactionalAck {
 }
 
 impl Consumer {
-    /// Acknowledges messages in a transaction to which the subscription was added, all in one command. With
-    /// [`AckType::Cumulative`] it takes one id. `call` is answered when the broker has answered.
+    /// Acknowledges messages in a transaction with a single command. The subscription must already
+    /// be added to the transaction. [`AckType::Cumulative`] takes one id. `call` completes when the
+    /// broker responds.
     pub fn acknowledge_in_transaction(
         &mut self,
         now: Nanos,
@@ -68,13 +70,15 @@ impl Consumer {
         self.request(now, call, Request::Acknowledge(Box::new(ack)), wire);
     }
 
-    /// The entries of these messages. An ack set leaves all other messages of its batch, acknowledged or not.
+    /// Converts message ids to the entries of an ACK. An ack set lists all other messages of its
+    /// batch as unacknowledged, regardless of earlier acknowledgments.
     fn entries_of(&self, ids: &[MessageId], cumulative: bool) -> Result<Vec<MessageIdData>, Error> {
         let mut entries = BTreeMap::<EntryId, Option<(AckSet, i32)>>::new();
         let mut seen = BTreeSet::new();
         for id in ids {
             let entry = EntryId::from(*id);
-            // The command names an entry once, so the broker would not see the conflict.
+            // Detect duplicates here, because the command lists each entry only once and the broker
+            // would not see the conflict.
             if !seen.insert((entry, self.known_index(id))) {
                 return Err(Error::Transaction(format!(
                     "{id} is acknowledged twice; abort, since it may have been processed twice"
@@ -106,7 +110,8 @@ impl Consumer {
             }
         }
         let named = entries.into_iter().map(|(entry, batch)| match batch {
-            // Without its size, a whole batch would stand for what others have left of it.
+            // Include the batch size. Without it, the broker would interpret a whole batch as only
+            // its still unacknowledged messages.
             Some((left, size)) => MessageIdData {
                 batch_size: Some(size),
                 ..entry.wire(if left.is_empty() {
@@ -120,7 +125,7 @@ impl Consumer {
         Ok(named.collect())
     }
 
-    /// The broker has reserved the messages, so no timer is to ask for them again.
+    /// Cancels the redelivery timers of messages that the broker has reserved for a transaction.
     pub(super) fn on_reserved(&mut self, ack: &TransactionalAck) {
         let cumulative = ack.kind == AckType::Cumulative;
         for id in &ack.messages {
@@ -150,8 +155,9 @@ impl Consumer {
         }
     }
 
-    /// A batch has come. A broker's ack set also leaves out what open transactions have reserved, and that comes back
-    /// after an abort. So with transactions only the newest set counts.
+    /// Records the delivery of a batch. The broker's ack set also omits messages reserved by open
+    /// transactions, which return after an abort. So once transactions are in use, the latest ack
+    /// set replaces the tracked set.
     pub(super) fn batch_delivered(
         &mut self,
         entry: EntryId,

@@ -1,4 +1,5 @@
-//! Questions, and watches over the topics of a namespace.
+//! One-off requests to brokers (lookups, partition counts, schemas, topic lists), and topic list
+//! watchers.
 
 use bytes::Bytes;
 use vela_proto as proto;
@@ -15,7 +16,7 @@ use super::super::{CallKey, ConnKey, Nanos, Ticket, TransactionRequest, WatchKey
 use super::Machine;
 use crate::error::{Error, Result};
 
-/// A question that waits for its answer.
+/// A one-off request that has not completed.
 pub(super) struct Call {
     pub(super) way: Way,
     question: Question,
@@ -60,7 +61,7 @@ pub(super) enum Question {
     },
 }
 
-/// A watch over topics.
+/// A watcher of the topics in a namespace that match a pattern.
 pub(super) struct Watch {
     pub(super) way: Way,
     namespace: String,
@@ -69,13 +70,15 @@ pub(super) struct Watch {
 }
 
 impl<S: Ticket> Machine<S> {
-    /// Asks how many partitions a topic has: [`Answer::Partitions`]. `create`: the broker may make the topic if there is none.
+    /// Requests a topic's number of partitions, which is reported as [`Answer::Partitions`]. With
+    /// `create`, the broker may auto-create the topic.
     pub fn partitions(&mut self, now: Nanos, topic: impl Into<String>, create: bool) -> CallKey {
         let topic = topic.into();
         self.call(now, Question::Partitions { topic, create })
     }
 
-    /// Asks for the topics of a namespace (`tenant/namespace`): [`Answer::Topics`].
+    /// Requests the topics of a namespace (`tenant/namespace`), which are reported as
+    /// [`Answer::Topics`].
     pub fn topics_of_namespace(
         &mut self,
         now: Nanos,
@@ -94,7 +97,8 @@ impl<S: Ticket> Machine<S> {
         self.call(now, Question::Topics(question))
     }
 
-    /// Asks for a schema of a topic, the newest without `version`: [`Answer::Schema`].
+    /// Requests a topic's schema, which is reported as [`Answer::Schema`]. Without `version`,
+    /// requests the latest schema.
     pub fn get_schema(
         &mut self,
         now: Nanos,
@@ -105,7 +109,8 @@ impl<S: Ticket> Machine<S> {
         self.call(now, Question::Schema { topic, version })
     }
 
-    /// Registers a schema of a topic if the broker does not have it: [`Answer::SchemaVersion`].
+    /// Registers a schema for a topic unless the broker has it. The version is reported as
+    /// [`Answer::SchemaVersion`].
     pub fn get_or_create_schema(
         &mut self,
         now: Nanos,
@@ -116,14 +121,15 @@ impl<S: Ticket> Machine<S> {
         self.call(now, Question::Register { topic, schema })
     }
 
-    /// Asks which broker serves a topic: [`Answer::Broker`].
+    /// Looks up the broker that serves a topic, which is reported as [`Answer::Broker`].
     pub fn lookup(&mut self, now: Nanos, topic: impl Into<String>) -> CallKey {
         let topic = topic.into();
         self.call(now, Question::Broker { topic })
     }
 
-    /// Watches the topics of a namespace whose names match `pattern` (PIP-145): [`Event::Topics`] tells of all at first, then of changes.
-    /// `hash` is that of the list that is known already.
+    /// Watches the topics of a namespace whose names match `pattern` (PIP-145). [`Event::Topics`]
+    /// first reports the full list, then the changes. `hash` is the hash of a list that the caller
+    /// already has.
     pub fn watch_topics(
         &mut self,
         now: Nanos,
@@ -144,7 +150,7 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Ends a watch.
+    /// Closes a topic list watcher.
     pub fn close_watch(&mut self, now: Nanos, key: WatchKey) {
         let owner = Owner::Watch(key);
         let Some(watch) = self.watches.remove(&key) else {
@@ -177,7 +183,7 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Asks, now that there is a connection.
+    /// Sends a request's command once its connection is ready.
     pub(super) fn ask(&mut self, now: Nanos, conn: ConnKey, key: CallKey) {
         let Some(call) = self.calls.get(&key) else {
             return;
@@ -227,7 +233,7 @@ impl<S: Ticket> Machine<S> {
         self.place(owner, Place::Opening { conn });
     }
 
-    /// The end of a question.
+    /// Completes a request and emits its result as an event.
     pub(super) fn answer(&mut self, key: CallKey, result: Result<Answer>) {
         if self.calls.remove(&key).is_some() {
             let owner = Owner::Call(key);
@@ -277,7 +283,7 @@ impl<S: Ticket> Machine<S> {
         self.place(owner, Place::Opening { conn });
     }
 
-    /// Answers to questions and watches.
+    /// Handles the broker's responses to one-off requests and its topic list watcher updates.
     pub(super) fn on_answer(
         &mut self,
         now: Nanos,

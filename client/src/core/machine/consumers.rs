@@ -1,4 +1,4 @@
-//! Consumers of the machine: each is a state machine of its own, which is brought to its broker here and given what comes for it.
+//! Connects the consumers' state machines to their brokers, and routes incoming commands to them.
 
 use bytes::Bytes;
 use vela_proto::base_command::Type;
@@ -16,11 +16,12 @@ use crate::error::{Error, Result};
 pub(super) struct ConsumerSlot {
     pub(super) way: Way,
     pub(super) consumer: Consumer,
-    /// The earliest timer that is set.
+    /// The deadline of the earliest timer set for this consumer.
     armed: Nanos,
 }
 
-/// What a consumer writes to: its connection, or nothing while it has none.
+/// The output of a consumer: its connection, or a sink that discards commands while it is
+/// disconnected.
 pub struct ConsumerWire<'a> {
     requests: &'a mut Requests,
     output: Option<&'a mut Output>,
@@ -58,8 +59,8 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Does something with a consumer and what it writes to; its events come by [`poll_event`](Self::poll_event). `None` if the consumer
-    /// is closed.
+    /// Calls `run` with a consumer and its output. The resulting events are available from
+    /// [`poll_event`](Self::poll_event). Returns `None` if the consumer is closed.
     pub fn with_consumer<R>(
         &mut self,
         now: Nanos,
@@ -84,20 +85,20 @@ impl<S: Ticket> Machine<S> {
         Some(result)
     }
 
-    /// A consumer, to look at.
+    /// Returns a read-only reference to a consumer.
     #[must_use]
     pub fn consumer(&self, key: ConsumerKey) -> Option<&Consumer> {
         self.consumers.get(&key).map(|slot| &slot.consumer)
     }
 
-    /// Whether the consumer is subscribed on a connection now.
+    /// Returns whether the consumer is currently subscribed on a connection.
     #[must_use]
     pub fn is_consumer_connected(&self, key: ConsumerKey) -> bool {
         let slot = self.consumers.get(&key);
         slot.is_some_and(|slot| slot.way.attached().is_some())
     }
 
-    /// Ends a consumer without a word to the broker, as a client does that is closed.
+    /// Removes a consumer and reports `error`, without notifying the broker.
     pub(super) fn fail_consumer(&mut self, key: ConsumerKey, error: Error) {
         if self.consumers.remove(&key).is_some() {
             let (owner, request) = (Owner::Consumer(key), Request::Consumer(key));
@@ -115,10 +116,10 @@ impl<S: Ticket> Machine<S> {
         self.with_consumer(now, key, |consumer, wire| consumer.subscribe(now, wire));
     }
 
-    /// A MESSAGE.
+    /// Routes a MESSAGE command to its consumer.
     ///
     /// # Errors
-    /// If its permits cannot be right: the connection is to be closed.
+    /// If the command's permits are invalid. The connection must then be closed.
     pub(super) fn on_message(
         &mut self,
         now: Nanos,
@@ -137,7 +138,7 @@ impl<S: Ticket> Machine<S> {
         .map_err(Error::from)
     }
 
-    /// Anything else for a consumer that is no answer.
+    /// Routes a command that is neither a MESSAGE nor a response to its consumer.
     pub(super) fn on_consumer_command(
         &mut self,
         now: Nanos,
@@ -153,7 +154,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// An answer to something a consumer asked.
+    /// Routes the result of a consumer's request to that consumer.
     pub(super) fn consumer_answered(
         &mut self,
         now: Nanos,
@@ -167,7 +168,7 @@ impl<S: Ticket> Machine<S> {
             && slot.consumer.is_subscribing(request_id)
             && let Place::Opening { conn } = slot.way.place
         {
-            // The broker may still subscribe it: it shall not stay.
+            // The broker may still complete the SUBSCRIBE after the timeout, so close the consumer.
             let close = CommandCloseConsumer {
                 consumer_id: key.0,
                 request_id: self.requests.add(now, conn, Request::Ignored),
@@ -210,7 +211,7 @@ impl<S: Ticket> Machine<S> {
         slot.is_some_and(|slot| slot.way.conn() == Some(conn))
     }
 
-    /// Whatever was done to a consumer: its output, its timer, its events.
+    /// Processes a consumer's events, output and timer after any operation on it.
     fn after_consumer(&mut self, now: Nanos, key: ConsumerKey) {
         while let Some(slot) = self.consumers.get_mut(&key)
             && let Some(event) = slot.consumer.poll_event()

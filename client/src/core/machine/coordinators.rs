@@ -1,7 +1,8 @@
-//! Requests to the coordinators of transactions.
+//! Requests to transaction coordinators.
 //!
-//! The first request looks the coordinator up and sends TC_CLIENT_CONNECT_REQUEST, which makes Pulsar load it. Later
-//! ones go straight to that connection, until it is lost or the broker says that the coordinator is elsewhere.
+//! The first request looks up the coordinator and sends TC_CLIENT_CONNECT_REQUEST, which makes
+//! Pulsar load it. Later requests use that connection directly, until it is lost or the broker
+//! reports that the coordinator has moved.
 
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandTcClientConnectRequest, ServerError};
@@ -16,16 +17,17 @@ use super::Machine;
 use super::calls::Question;
 use crate::error::Error;
 
-/// What all responses of a coordinator have.
+/// The fields common to all responses of a transaction coordinator.
 pub(super) struct Response {
     request_id: u64,
-    /// `None` in the response to TC_CLIENT_CONNECT_REQUEST.
+    /// The transaction id. `None` in the response to TC_CLIENT_CONNECT_REQUEST.
     id: Option<TransactionId>,
     error: Option<(ServerError, String)>,
 }
 
 impl Response {
-    /// `None` if the command is not a coordinator's.
+    /// Extracts the common fields, or returns `None` if the command is not a coordinator's
+    /// response.
     pub(super) fn of(kind: Type, command: &BaseCommand) -> Option<Self> {
         macro_rules! read {
             ($body:expr, $id:expr) => {
@@ -64,14 +66,15 @@ impl Response {
 }
 
 impl<S: Ticket> Machine<S> {
-    /// Asks the coordinator of a transaction: [`Answer::Transaction`]. The request is repeated after a lost connection
-    /// and when the coordinator has moved, until the operation time-out.
+    /// Sends a request to a transaction coordinator. The result is reported as
+    /// [`Answer::Transaction`]. The request is retried after a lost connection or a move of the
+    /// coordinator, until the operation timeout.
     pub fn ask_coordinator(&mut self, now: Nanos, request: TransactionRequest) -> CallKey {
         let topic = format!("{COORDINATOR_TOPIC}-partition-{}", request.coordinator());
         self.call(now, Question::Coordinator { topic, request })
     }
 
-    /// The number of the coordinator that this owner asks, if any.
+    /// Returns the coordinator id, if `owner` is a request to a transaction coordinator.
     pub(super) fn coordinator_of(&self, owner: Owner) -> Option<u64> {
         match owner {
             Owner::Call(key) => self.calls.get(&key)?.coordinator(),
@@ -79,7 +82,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// The request itself if the coordinator is known to be on this connection, and else what must come before it.
+    /// Returns the request's command if the coordinator is known to be on this connection, and
+    /// otherwise the TC_CLIENT_CONNECT_REQUEST that must precede it.
     pub(super) fn coordinator_command(
         &self,
         conn: ConnKey,

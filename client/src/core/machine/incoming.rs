@@ -1,4 +1,4 @@
-//! Frames from brokers.
+//! Decodes and dispatches the frames received from brokers.
 
 use vela_codec::{Frame, decode_command, hot};
 use vela_proto::base_command::Type;
@@ -15,14 +15,15 @@ use super::coordinators::Response;
 use crate::error::{Error, Result};
 
 impl<S: Ticket> Machine<S> {
-    /// One frame.
+    /// Handles one frame received from a broker.
     ///
     /// # Errors
-    /// If it breaks the protocol, or the broker refuses the connection: it is to be closed.
+    /// If the frame violates the protocol, or the broker rejects the connection. The connection
+    /// must then be closed.
     pub(super) fn incoming(&mut self, now: Nanos, conn: ConnKey, frame: &Frame) -> Result<()> {
         let kind = match hot::command_type(frame.command()) {
             Ok(kind) => kind,
-            // A newer broker may say what is not known here; what is unreadable otherwise is found below.
+            // Ignore unknown command types, which a newer broker may send.
             Err(vela_codec::Malformed::UnknownEnum { .. }) => return Ok(()),
             Err(error) => return Err(Error::Protocol(error.to_string())),
         };
@@ -189,7 +190,8 @@ impl<S: Ticket> Machine<S> {
                             self.consumer_answered(now, key, error.request_id, Err(failure));
                         }
                         Some(request) => self.request_failed(now, conn, request, failure, false),
-                        // Only the handshake can be meant.
+                        // An ERROR that matches no request during the handshake is a rejection of
+                        // CONNECT.
                         None if state == Some(State::Handshake) => return Err(failure),
                         None => {}
                     }
@@ -272,10 +274,11 @@ impl<S: Ticket> Machine<S> {
     }
 }
 
-/// Most bytes of what a broker says of a failure. Each send that fails of it gets a copy.
+/// Maximum length in bytes of a broker's error message. Every send that fails with the error gets a
+/// copy.
 const MAX_REASON: usize = 4 * 1024;
 
-/// Cuts what a broker says of a failure to a length that can be told to many.
+/// Truncates the error messages in a command to [`MAX_REASON`] bytes.
 fn shorten(command: &mut BaseCommand) {
     let reasons = [
         command.error.as_mut().map(|e| &mut e.message),

@@ -1,4 +1,5 @@
-//! Sessions that follow the layout of a scalable topic, and the machine's calls into its [`ScalableProducer`]s.
+//! Sessions that follow the segment layout of a scalable topic, and the state machine's calls into
+//! its [`ScalableProducer`]s.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -23,13 +24,14 @@ use crate::error::{Error, Result};
 pub(super) struct LayoutSession {
     pub(super) way: Way,
     pub(super) topic: String,
-    /// The producer that follows it. Without one, events tell of changes.
+    /// The producer that uses this layout. Without a producer, layout changes are reported as
+    /// events.
     producer: Option<ProducerKey>,
     layout: Option<Arc<Layout>>,
 }
 
 impl LayoutSession {
-    /// The connection on which a broker knows the session.
+    /// Returns the connection on which the session has been registered with a broker.
     fn conn(&self) -> Option<ConnKey> {
         match self.way.place {
             Place::Opening { conn } | Place::Attached { conn } => Some(conn),
@@ -39,8 +41,9 @@ impl LayoutSession {
 }
 
 impl<S: Ticket> Machine<S> {
-    /// Follows a layout, over lost connections too. Without a `producer`, [`Event::Topics`] has the segments of each layout,
-    /// and [`Event::WatchFailed`] ends the session.
+    /// Starts following a scalable topic's layout, across reconnects. Without a `producer`,
+    /// [`Event::Topics`] reports the segments of each layout, and [`Event::WatchFailed`] ends the
+    /// session.
     pub(crate) fn follow_layout(
         &mut self,
         now: Nanos,
@@ -63,12 +66,13 @@ impl<S: Ticket> Machine<S> {
         Ok(key)
     }
 
-    /// The layout that came last.
+    /// Returns the most recently received layout.
     pub(crate) fn layout(&self, key: WatchKey) -> Option<Arc<Layout>> {
         self.layouts.get(&key)?.layout.clone()
     }
 
-    /// Asks for the layout again. A broker does not tell its sessions that a topic is deleted.
+    /// Requests the layout again. This detects a deleted topic, which brokers do not report to
+    /// layout sessions.
     pub(crate) fn refresh_layout(&mut self, now: Nanos, key: WatchKey) {
         if let Some(conn) = self.layouts.get(&key).and_then(|it| it.way.attached()) {
             self.say_close_layout(conn, key);
@@ -111,18 +115,19 @@ impl<S: Ticket> Machine<S> {
             scalable_topic_lookup: Some(CommandScalableTopicLookup {
                 session_id: key.0,
                 topic: session.topic.clone(),
-                // A deleted topic stays deleted.
+                // Auto-create only on the first lookup, so that a deleted topic is not recreated.
                 create_if_missing: Some(!session.way.established),
             }),
             ..base(Type::ScalableTopicLookup)
         };
-        // The command has no request id. The request only limits the wait.
+        // The command has no request id. The request is registered only for its timeout.
         self.requests.add(now, conn, Request::Open(owner));
         self.say(conn, &command);
         self.place(owner, Place::Opening { conn });
     }
 
-    /// A SCALABLE_TOPIC_UPDATE. A lower epoch counts too, since the topic may have been restored or created again.
+    /// Handles SCALABLE_TOPIC_UPDATE. A layout with a lower epoch is accepted too, because the
+    /// topic may have been restored or recreated.
     pub(super) fn on_layout(
         &mut self,
         now: Nanos,
@@ -173,7 +178,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Ends all producers of scalable topics and all layout sessions.
+    /// Fails all producers of scalable topics and all layout sessions.
     pub(super) fn close_scalable_topics(&mut self, now: Nanos, error: &Error) {
         for key in sorted(self.scalable.keys()) {
             self.with_scalable(key, |it, machine| it.fail(machine, now, error.clone()));
@@ -183,7 +188,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Lends the machine to the producer of a scalable topic. `None` if there is no such producer, or it has the machine already.
+    /// Calls `run` with a scalable topic's producer and the state machine. Returns `None` if there
+    /// is no such producer, or if it is already in such a call.
     pub(super) fn with_scalable<R>(
         &mut self,
         key: ProducerKey,
@@ -197,7 +203,7 @@ impl<S: Ticket> Machine<S> {
         Some(result)
     }
 
-    /// Has a scalable topic's producer look at its segments with the next timers, which is at once.
+    /// Schedules an immediate timer, on which a scalable topic's producer reviews its segments.
     pub(super) fn wake_scalable(&mut self, key: ProducerKey) {
         self.timers.push(Reverse((0, Timer::Scalable(key))));
     }
@@ -207,7 +213,8 @@ impl<S: Ticket> Machine<S> {
         self.wake_scalable(key);
     }
 
-    /// Something has happened to a producer. If it is that of a segment, the topic's producer may have to act.
+    /// If the producer `key` belongs to a segment, lets the scalable topic's producer react to its
+    /// state change.
     pub(super) fn segment_changed(&mut self, key: ProducerKey) {
         let Some(slot) = self.producers.get_mut(&key) else {
             return;
@@ -220,7 +227,8 @@ impl<S: Ticket> Machine<S> {
         self.with_scalable(whole, |_, _| ());
     }
 
-    /// Stops the producer of a segment, whose messages the topic's producer then takes back. False for any other producer.
+    /// Stops a segment's producer, so that the scalable topic's producer reclaims its messages.
+    /// Returns `false` for any other producer.
     pub(super) fn stop_segment(&mut self, key: ProducerKey, error: &Error) -> bool {
         let Some(slot) = self.producers.get_mut(&key).filter(|slot| !slot.closing) else {
             return false;
@@ -236,7 +244,7 @@ impl<S: Ticket> Machine<S> {
     }
 }
 
-/// Keys of a hash map, in an order that repeats from run to run.
+/// Returns a hash map's keys in sorted order, which keeps the state machine deterministic.
 pub(super) fn sorted<'a, K: Copy + Ord + 'a>(keys: impl Iterator<Item = &'a K>) -> Vec<K> {
     let mut keys: Vec<K> = keys.copied().collect();
     keys.sort_unstable();

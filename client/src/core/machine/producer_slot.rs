@@ -1,4 +1,4 @@
-//! What the machine keeps about a producer.
+//! A producer together with its connection and lifecycle state in the client's state machine.
 
 use std::collections::VecDeque;
 
@@ -11,19 +11,21 @@ use crate::error::Error;
 pub(super) struct ProducerSlot<S> {
     pub(super) way: Way,
     pub(super) producer: Producer<S>,
-    /// It stands in its connection's list of those who have more.
+    /// Whether the producer is in its connection's queue of producers waiting for output space.
     pub(super) blocked: bool,
-    /// It is being closed; no send is taken.
+    /// Whether the producer is being closed. New sends are rejected.
     pub(super) closing: bool,
-    /// It will be closed once its last send has its end; no send is taken.
+    /// Whether the producer will be closed once its last send completes. New sends are rejected.
     pub(super) retiring: bool,
-    /// The earliest timer that is set.
+    /// The deadline of the earliest timer set for this producer.
     pub(super) armed: Nanos,
-    /// The broker's last refusal of a send or of the producer, until a receipt shows that it stores messages again.
+    /// The broker's latest rejection of a send or of the producer. Cleared by the next receipt.
     pub(super) refusal: Option<Error>,
-    /// Of a segment: the producer of its scalable topic, which is the only one that events name.
+    /// For a segment's producer: the key of the scalable topic's producer, which events use instead
+    /// of the segment's key.
     pub(super) whole: Option<ProducerKey>,
-    /// Of a segment: why it will store no more. Its messages wait for `whole` to take them back.
+    /// For a segment's producer: the reason why it has stopped. Its messages wait to be reclaimed
+    /// by the scalable topic's producer.
     pub(super) outcome: Option<Error>,
 }
 
@@ -42,7 +44,7 @@ impl<S: Ticket> ProducerSlot<S> {
         }
     }
 
-    /// Passes on the ends of sends and flushes.
+    /// Emits events for the producer's completed sends and flushes.
     pub(super) fn report(&mut self, key: ProducerKey, events: &mut VecDeque<Event<S>>) {
         let producer = self.whole.unwrap_or(key);
         let ends = self.producer.take_ends();

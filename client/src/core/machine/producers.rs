@@ -1,4 +1,4 @@
-//! Producers of the machine: opening, sending, closing.
+//! The state machine's producer operations: opening, sending and closing.
 
 use vela_proto::base_command::Type;
 use vela_proto::{BaseCommand, CommandCloseProducer, CommandProducer, CommandProducerSuccess};
@@ -18,15 +18,17 @@ use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
 use crate::topic::SCALABLE;
 
-/// Longest name, and schema version, that a broker may give a producer, in bytes: they are in each of its messages.
+/// Maximum length in bytes of the name or schema version that a broker assigns to a producer. Both
+/// are included in every message.
 const MAX_NAME: usize = 4 * 1024;
 
 impl<S: Ticket> Machine<S> {
-    /// Opens a producer: [`Event::ProducerOpened`] or [`Event::ProducerFailed`] follows. Sends are taken at once.
-    /// The producer of a `topic://` name sends to all segments of that scalable topic.
+    /// Opens a producer. [`Event::ProducerOpened`] or [`Event::ProducerFailed`] follows, and sends
+    /// are accepted immediately. For a `topic://` name, the producer sends to all segments of that
+    /// scalable topic.
     ///
     /// # Errors
-    /// If a setting cannot be.
+    /// If a setting is invalid.
     pub fn open_producer(&mut self, now: Nanos, config: ProducerConfig) -> Result<ProducerKey> {
         config.check()?;
         if config.topic.starts_with(SCALABLE) {
@@ -51,10 +53,11 @@ impl<S: Ticket> Machine<S> {
         key
     }
 
-    /// Sends a message. What comes with it is given back in one [`Event::Sends`].
+    /// Sends a message. `ticket` is returned in exactly one [`Event::Sends`].
     ///
     /// # Errors
-    /// If it is not taken: the producer is closed, its queue full, the message too large.
+    /// If the send is rejected because the producer is closed, its queue is full, or the message is
+    /// too large.
     pub fn send(
         &mut self,
         now: Nanos,
@@ -82,7 +85,8 @@ impl<S: Ticket> Machine<S> {
         Ok(())
     }
 
-    /// Answers with an [`Event::Flushed`] of the number returned once everything that was sent until now has its end.
+    /// Starts a flush and returns its id. [`Event::Flushed`] reports that id once all earlier sends
+    /// have completed.
     ///
     /// # Errors
     /// If the producer is closed.
@@ -97,7 +101,8 @@ impl<S: Ticket> Machine<S> {
         Ok(flush)
     }
 
-    /// Closes a producer: sends without receipt end with an error. [`Event::ProducerClosed`] follows, if it was not closed already.
+    /// Closes a producer and fails its sends that have no receipt. [`Event::ProducerClosed`]
+    /// follows, unless it was already closed.
     pub fn close_producer(&mut self, now: Nanos, producer: ProducerKey) {
         self.with_scalable(producer, |it, machine| it.close(machine, now));
         let Some(slot) = self.producers.get_mut(&producer) else {
@@ -128,7 +133,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Closes a producer once everything that was sent has its end, as when its last owner has gone.
+    /// Closes a producer gracefully once all its sends have completed, for example after its last
+    /// handle was dropped.
     pub fn retire_producer(&mut self, now: Nanos, producer: ProducerKey) {
         self.with_scalable(producer, ScalableProducer::retire);
         let Some(slot) = self.producers.get_mut(&producer) else {
@@ -143,7 +149,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Skips sends that nobody waits for any more, as far as they are not on the wire. Of one producer, or of all.
+    /// Drops abandoned sends that have not been written yet, for one producer or, with `None`, for
+    /// all producers.
     pub fn sweep(&mut self, producer: Option<ProducerKey>) {
         let keys = match producer {
             Some(key) => vec![key],
@@ -161,7 +168,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Sends of a producer that have no end yet.
+    /// Returns a producer's number of pending sends.
     #[must_use]
     pub fn pending(&self, producer: ProducerKey) -> usize {
         if let Some(scalable) = self.scalable.get(&producer) {
@@ -171,7 +178,8 @@ impl<S: Ticket> Machine<S> {
         slot.map_or(0, |slot| slot.producer.pending())
     }
 
-    /// The highest sequence id that the broker has of this producer, as far as is known here; -1 if none.
+    /// Returns the highest sequence id that the broker is known to have stored for this producer,
+    /// or -1 if none.
     #[must_use]
     pub fn last_sequence_id(&self, producer: ProducerKey) -> i64 {
         if let Some(scalable) = self.scalable.get(&producer) {
@@ -191,7 +199,8 @@ impl<S: Ticket> Machine<S> {
         slot.map(|slot| &slot.producer.config)
     }
 
-    /// The broker's last refusal of a send or of the producer, unless a receipt has come since.
+    /// Returns the broker's latest rejection of a send or of the producer, unless a receipt has
+    /// arrived since.
     #[must_use]
     pub fn last_refusal(&self, producer: ProducerKey) -> Option<Error> {
         if let Some(scalable) = self.scalable.get(&producer) {
@@ -200,7 +209,7 @@ impl<S: Ticket> Machine<S> {
         self.producers.get(&producer)?.refusal.clone()
     }
 
-    /// Whether the producer is open on a connection now.
+    /// Returns whether the producer is currently open on a connection.
     #[must_use]
     pub fn is_producer_connected(&self, producer: ProducerKey) -> bool {
         if let Some(scalable) = self.scalable.get(&producer) {
@@ -211,7 +220,7 @@ impl<S: Ticket> Machine<S> {
             .is_some_and(|slot| slot.producer.ready)
     }
 
-    /// Whatever was done to a producer: its output, its timer, its events.
+    /// Processes a producer's output, timer and events after any operation on it.
     pub(super) fn after_producer(&mut self, key: ProducerKey) {
         let Some(slot) = self.producers.get_mut(&key) else {
             return;
@@ -236,7 +245,8 @@ impl<S: Ticket> Machine<S> {
         self.collect(key);
     }
 
-    /// Lets the producers that wait for room on a connection have it, in turn.
+    /// Lets the producers that wait for space in a connection's output buffer write, in round-robin
+    /// order.
     pub(super) fn unblock(&mut self, conn: ConnKey) {
         let (wall, at) = self.wall;
         while let Some(connection) = self.conns.get_mut(&conn)
@@ -280,7 +290,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Passes on what a producer has to tell.
+    /// Emits the events that a producer has accumulated.
     fn collect(&mut self, key: ProducerKey) {
         let Some(slot) = self.producers.get_mut(&key) else {
             return;
@@ -293,7 +303,7 @@ impl<S: Ticket> Machine<S> {
             return;
         }
         if slot.retiring && slot.producer.pending() == 0 {
-            // Closed with the next look at the timers, which is at once.
+            // Set an immediate timer, which closes the producer.
             arm(
                 &mut self.timers,
                 &mut slot.armed,
@@ -335,7 +345,7 @@ impl<S: Ticket> Machine<S> {
         self.place(owner, Place::Opening { conn });
     }
 
-    /// A PRODUCER_SUCCESS.
+    /// Handles PRODUCER_SUCCESS.
     pub(super) fn producer_success(
         &mut self,
         now: Nanos,
@@ -347,7 +357,7 @@ impl<S: Ticket> Machine<S> {
         let max = self.conns.get(&conn).map_or(0, |c| c.max_message_size);
         let waits = self.waits(key);
         let Some(slot) = self.producers.get_mut(&key) else {
-            // It was closed meanwhile.
+            // The producer was closed in the meantime, so close it at the broker too.
             return self.say_close_producer(now, conn, key, Request::Ignored);
         };
         let version = success.schema_version.as_ref().map_or(0, |v| v.len());
@@ -360,7 +370,8 @@ impl<S: Ticket> Machine<S> {
             return self.way_failed(now, owner, error);
         }
         if !success.producer_ready() && !waits {
-            // Only who said so waits for its turn, for as long as it takes.
+            // Only a WaitForExclusive producer may be queued by the broker, because that wait has
+            // no time limit.
             let error = Error::Protocol("the broker lets the producer wait for its turn".into());
             self.say_close_producer(now, conn, key, Request::Ignored);
             return self.way_failed(now, owner, error);
@@ -370,7 +381,8 @@ impl<S: Ticket> Machine<S> {
             self.requests.keep(conn, request_id, Request::Open(owner));
             return self.place(owner, Place::Queued { conn });
         }
-        // A broker may open the producer and refuse its sends again, so only a receipt ends the back-off.
+        // The broker may accept the producer and then reject its sends again, so only a receipt
+        // resets the backoff.
         let backoff = slot.way.backoff.clone();
         slot.way.succeeded(conn);
         if slot.refusal.is_some() && slot.producer.pending() > 0 {
@@ -432,7 +444,7 @@ impl<S: Ticket> Machine<S> {
         self.tell(conn);
     }
 
-    /// A producer is closed as asked.
+    /// Completes a requested close: removes the producer and emits [`Event::ProducerClosed`].
     pub(super) fn producer_closed(&mut self, key: ProducerKey) {
         if let Some(mut slot) = self.producers.remove(&key) {
             slot.producer.fail_all(&Error::Closed("the producer"));
@@ -440,7 +452,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// A producer has come to its end by itself.
+    /// Handles a producer's permanent failure by failing its sends and removing it.
     pub(super) fn fail_producer(&mut self, key: ProducerKey, error: Error) {
         if self.stop_segment(key, &error) {
             return;
@@ -471,7 +483,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// What a receipt or an error means for producer and connection.
+    /// Applies the action that a SEND_RECEIPT or SEND_ERROR requires of the producer and its
+    /// connection.
     pub(super) fn judge(
         &mut self,
         now: Nanos,
@@ -502,7 +515,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Closes the producer at the broker and opens it again when that is answered, so that nothing of before comes after.
+    /// Closes the producer at the broker, and reopens it only after the response, so that no stale
+    /// response arrives after reopening.
     fn reopen(&mut self, now: Nanos, conn: ConnKey, key: ProducerKey) {
         let attached = self.producers.get(&key).and_then(|s| s.way.attached());
         if attached != Some(conn) {
@@ -516,13 +530,13 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// The broker has closed what is to be opened again.
+    /// Schedules the reopening of a producer after the broker has confirmed its close.
     pub(super) fn reopen_closed(&mut self, now: Nanos, key: ProducerKey) {
         let error = Error::Connection("a send failed at the broker".into());
         self.way_failed(now, Owner::Producer(key), error);
     }
 
-    /// The broker refuses to open a producer.
+    /// Handles the broker's rejection of PRODUCER.
     pub(super) fn producer_refused(&mut self, now: Nanos, key: ProducerKey, error: Error) {
         use vela_proto::ServerError;
         let code = match &error {
@@ -550,7 +564,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// A producer that waits for its turn is told that others are there by waiting, not by an error.
+    /// Returns whether the producer uses WaitForExclusive, so that the broker queues it instead of
+    /// rejecting it while other producers are connected.
     fn waits(&self, key: ProducerKey) -> bool {
         self.producers
             .get(&key)

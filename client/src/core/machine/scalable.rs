@@ -1,8 +1,9 @@
-//! The producer of a scalable topic, which has a producer of the machine for each active segment.
+//! The producer of a scalable topic, which uses one ordinary producer for each active segment.
 //!
-//! A segment's producer opens only when those of all earlier segments with some of its keys have given their messages back.
-//! Until then its messages are *held*, in the order of sending. That keeps the order of a key. A message keeps its ticket
-//! and its time all the way, so it is admitted once and has one `send_timeout`.
+//! To preserve per-key order, a segment's producer opens only after the producers of all earlier,
+//! overlapping segments have returned their unconfirmed messages. Until then, its messages are
+//! *held* in send order. A message keeps its ticket and send time throughout, so it is admitted
+//! once and has a single `send_timeout`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,15 +21,16 @@ use super::{Machine, Timer, arm};
 use crate::error::{Error, Result};
 use crate::message::OutgoingMessage;
 
-/// The wait for a new layout after an active segment turns out to be sealed or gone. Then the segment is tried again.
+/// How long to wait for a new layout after an active segment turns out to be sealed or deleted,
+/// before retrying that segment.
 const REOPEN_AFTER: Nanos = 1_000 * MILLIS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Running,
-    /// It takes no sends, and closes when the last has its end.
+    /// The producer accepts no sends, and closes once the last send has completed.
     Retiring,
-    /// It waits until the producers of its segments are closed.
+    /// The producer is waiting for its segments' producers to close.
     Closing,
     Ended,
 }
@@ -38,28 +40,29 @@ pub(super) struct ScalableProducer<S> {
     pub(super) config: ProducerConfig,
     session: WatchKey,
     stage: Stage,
-    /// Until when the first opening must succeed; `None` once it has.
+    /// The deadline for the first opening. `None` once the producer has opened.
     open_by: Option<Nanos>,
-    /// Why the layout session has ended.
+    /// The error that ended the layout session.
     pub(super) failure: Option<Error>,
-    /// Without segments until the broker has answered.
+    /// The current layout, which has no segments until the broker has responded.
     layout: Arc<Layout>,
-    /// The producers of the layout's active segments, index by index.
+    /// The producer of each segment in `layout.active`, at the same index.
     active: Vec<Option<ProducerKey>>,
-    /// Producers of earlier layouts that wait for answers.
+    /// Producers of earlier layouts that are still waiting for receipts.
     draining: Vec<ProducerKey>,
-    /// Messages whose segment has no producer, by their numbers. They are admitted, so the memory limit bounds them.
+    /// Messages whose segment has no producer yet, in send order. They have been admitted, so the
+    /// memory limit bounds them.
     held: VecDeque<Queued<S>>,
-    /// No producer is opened before this time, unless the layout changes.
+    /// No segment producer is opened before this time, unless the layout changes.
     reopen_at: Option<Nanos>,
-    /// What an active segment was refused with.
+    /// The error with which the broker rejected an active segment's producer.
     refusal: Option<Error>,
     next_number: u64,
-    /// With `initial_sequence_id`, one count runs over all segments.
+    /// With `initial_sequence_id`, the next value of a single sequence id counter for all segments.
     next_sequence: Option<u64>,
-    /// The highest sequence id of the producers that are gone.
+    /// The highest sequence id of the segment producers that have been closed.
     last_sequence_id: i64,
-    /// Flushes, each with the number of the first message that it does not wait for.
+    /// The pending flushes, each with the number of the first message that it does not wait for.
     flushes: VecDeque<(u64, u64)>,
     next_flush: u64,
     armed: Nanos,
@@ -194,7 +197,8 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Gives a message to the producer of its segment and returns that, or holds the message.
+    /// Passes a message to its segment's producer and returns that producer's key. If the segment
+    /// has no producer, holds the message.
     fn place(&mut self, machine: &mut Machine<S>, queued: Queued<S>) -> Option<ProducerKey> {
         let key = self.producer_for(&queued.route);
         match key.and_then(|key| machine.producers.get_mut(&key)) {
@@ -233,7 +237,7 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Changes over to a layout.
+    /// Switches to a new segment layout.
     pub(super) fn follow(&mut self, machine: &mut Machine<S>, now: Nanos, layout: Arc<Layout>) {
         if layout.active == self.layout.active {
             return;
@@ -270,7 +274,8 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Does all that is due.
+    /// Reclaims the messages of stopped segments, fails timed-out sends and performs other due
+    /// work.
     fn review(&mut self, machine: &mut Machine<S>, now: Nanos) {
         if let Some(error) = self
             .failure
@@ -308,10 +313,10 @@ impl<S: Ticket> ScalableProducer<S> {
         }
     }
 
-    /// Closes the producers whose segments are sealed or gone, and holds their messages.
+    /// Closes the producers of sealed or deleted segments, and holds their messages for rerouting.
     ///
     /// # Errors
-    /// If one has ended for a reason that no layout cures.
+    /// If a segment's producer has failed for a reason that a new layout cannot fix.
     fn take_back(&mut self, machine: &mut Machine<S>, now: Nanos) -> Result<()> {
         let held = self.held.len();
         for key in Vec::from_iter(self.keys()) {
@@ -348,7 +353,8 @@ impl<S: Ticket> ScalableProducer<S> {
         Ok(())
     }
 
-    /// Opens the missing producers that need not wait for a draining one, and tells whether there were any.
+    /// Opens the missing segment producers that do not overlap a draining producer. Returns whether
+    /// any was opened.
     fn open_segments(&mut self, machine: &mut Machine<S>, now: Nanos) -> bool {
         let mut has_opened = false;
         for (segment, place) in self.layout.active.iter().zip(&mut self.active) {
@@ -362,7 +368,8 @@ impl<S: Ticket> ScalableProducer<S> {
             let key = machine.add_producer(now, config_for(segment, &self.config), |slot| {
                 slot.whole = Some(self.key);
                 slot.producer.segment = Some(SegmentState::new(segment.clone()));
-                // To the application this is a reconnect, which is tried for ever.
+                // Once the topic's producer has opened, opening a new segment counts as a reconnect
+                // and is retried indefinitely.
                 slot.way.established = self.open_by.is_none();
             });
             (*place, has_opened) = (Some(key), true);
@@ -390,7 +397,8 @@ impl<S: Ticket> ScalableProducer<S> {
         self.stage = Stage::Ended;
     }
 
-    /// Ends all sends and flushes, and closes what is open at the brokers.
+    /// Fails all sends, completes all flushes, and closes the layout session and the segment
+    /// producers.
     fn shut(&mut self, machine: &mut Machine<S>, now: Nanos, error: &Error) {
         machine.close_layout(self.session);
         for key in self.keys() {
@@ -404,7 +412,7 @@ impl<S: Ticket> ScalableProducer<S> {
         (self.open_by, self.reopen_at) = (None, None);
     }
 
-    /// Tells what has been reached, and sets the timer. False if the producer has ended.
+    /// Emits the events that are due and sets the timer. Returns `false` if the producer has ended.
     pub(super) fn settle(&mut self, machine: &mut Machine<S>) -> bool {
         self.settle_opening(machine);
         self.settle_flushes(machine);
@@ -520,7 +528,8 @@ fn timeout(what: &'static str, limit: Nanos) -> Error {
     Error::Timeout { what, millis }
 }
 
-/// A message may move to a segment that its transaction does not have.
+/// Returns the error for a transactional send to a scalable topic. Such a message could be rerouted
+/// to a segment that is not part of the transaction.
 pub(crate) fn no_transactions(topic: &str) -> Error {
     Error::Transaction(format!(
         "{topic} is a scalable topic, to which this client sends only outside of transactions"

@@ -1,4 +1,5 @@
-//! Bringing producers, consumers, watches and questions to their connections, and again after a fault.
+//! Topic lookup, connecting and reconnecting for producers, consumers, watchers and one-off
+//! requests.
 
 use vela_proto::base_command::Type;
 use vela_proto::command_lookup_topic_response::LookupType;
@@ -15,7 +16,7 @@ use crate::client::service_urls;
 use crate::error::{Error, Result};
 
 impl<S: Ticket> Machine<S> {
-    /// Sends an owner on its way from the start.
+    /// Starts a new attempt to find the owner's broker and open the owner there.
     pub(super) fn set_out(&mut self, now: Nanos, owner: Owner) {
         let coordinator = self.coordinator_of(owner);
         if let Some(&conn) = coordinator.and_then(|number| self.coordinators.get(&number)) {
@@ -52,13 +53,13 @@ impl<S: Ticket> Machine<S> {
         self.current_of(&self.config.service_urls)
     }
 
-    /// Each connection that fails moves on to the next URL.
+    /// Returns the current service URL. Each failed connection attempt advances to the next URL.
     fn current_of(&self, urls: &[String]) -> String {
         let url = urls.get(self.service % urls.len().max(1));
         url.cloned().unwrap_or_default()
     }
 
-    /// The topic whose broker must be found first.
+    /// Returns the topic that must be looked up before `owner` can be opened, if any.
     fn topic_of(&self, owner: Owner) -> Option<&str> {
         match owner {
             Owner::Producer(key) => self
@@ -72,7 +73,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Goes to a broker, over a connection that is there or a new one.
+    /// Performs `step` for `owner` at the broker `url`, using a pooled connection or opening a new
+    /// one.
     fn go(&mut self, now: Nanos, owner: Owner, url: String, proxy_to: Option<String>, step: Step) {
         let slot = match (owner, step) {
             _ if self.single_connection => 0,
@@ -115,7 +117,7 @@ impl<S: Ticket> Machine<S> {
         self.arm_way(owner);
     }
 
-    /// The connection is ready: the next step.
+    /// Performs the lookup or open step on a connection that is ready.
     fn arrive(&mut self, now: Nanos, owner: Owner, conn: ConnKey, step: Step) {
         match step {
             Step::Lookup {
@@ -156,7 +158,7 @@ impl<S: Ticket> Machine<S> {
         self.place(owner, Place::LookingUp { conn, redirects });
     }
 
-    /// A LOOKUP_RESPONSE.
+    /// Handles LOOKUP_RESPONSE.
     pub(super) fn looked_up(
         &mut self,
         now: Nanos,
@@ -223,10 +225,12 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// An attempt failed: another one later, or the end.
+    /// Handles a failed lookup, connection or open attempt: schedules a retry, or fails the owner
+    /// permanently.
     pub(super) fn way_failed(&mut self, now: Nanos, owner: Owner, error: Error) {
         let mut rng = self.rng.clone();
-        // The role of a single connection never changes, so a refusal would only be repeated.
+        // In single-connection mode the authenticated role never changes, so an authorization error
+        // is permanent.
         let revoked = self.single_connection
             && matches!(
                 error,
@@ -247,7 +251,7 @@ impl<S: Ticket> Machine<S> {
         self.arm_way(owner);
     }
 
-    /// It will not be opened, or is open no more.
+    /// Fails a producer, consumer, watcher, layout session or request permanently.
     pub(super) fn give_up(&mut self, owner: Owner, error: Error) {
         match owner {
             Owner::Producer(producer) => self.fail_producer(producer, error),
@@ -265,7 +269,7 @@ impl<S: Ticket> Machine<S> {
             way.armed = Nanos::MAX;
         }
         if way.is_over(now) {
-            // What went wrong says more than that it took long.
+            // Prefer the last attempt's error, which is more informative than a timeout.
             let error = way.last_error.take().unwrap_or(Error::Timeout {
                 what: "opening",
                 millis,
@@ -289,7 +293,7 @@ impl<S: Ticket> Machine<S> {
         self.timers = timers;
     }
 
-    /// The broker has answered CONNECT.
+    /// Marks a connection as ready after CONNECTED, and resumes everything that waited for it.
     pub(super) fn ready(&mut self, now: Nanos, conn: ConnKey) {
         let Some(connection) = self.conns.get_mut(&conn) else {
             return;
@@ -306,7 +310,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Forgets a connection; everybody on it is sent on their way again.
+    /// Removes a lost connection, and schedules a reconnect for everything that used it.
     pub(super) fn lose(&mut self, now: Nanos, conn: ConnKey, error: &Error) {
         let Some(connection) = self.conns.remove(&conn) else {
             return;
@@ -314,7 +318,7 @@ impl<S: Ticket> Machine<S> {
         self.pool.remove(&connection.address);
         self.coordinators.retain(|_, on| *on != conn);
         if connection.state != State::Ready {
-            // Another service URL may do better.
+            // The connection was never established, so try the next service URL.
             self.service = self.service.wrapping_add(1);
         }
         for (_, request) in self.requests.lost(conn) {
@@ -361,7 +365,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Says a command on a connection.
+    /// Queues a command on a connection.
     pub(super) fn say(&mut self, conn: ConnKey, command: &BaseCommand) {
         if let Some(connection) = self.conns.get_mut(&conn) {
             connection.output.command(command);
@@ -378,16 +382,17 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// The owner is no longer on a connection.
+    /// Notifies `owner` that it has lost its connection.
     fn detached(&mut self, owner: Owner) {
         match owner {
             Owner::Producer(producer) => self.producer_detached(producer),
-            // A consumer is told by whoever knows why.
+            // Consumers are notified by the caller, which knows the reason.
             Owner::Consumer(_) | Owner::Call(_) | Owner::Watch(_) | Owner::Layout(_) => {}
         }
     }
 
-    /// The broker closes a producer or consumer that is open, and may say where to go instead.
+    /// Handles the broker's close of a producer or consumer. `url` is the newly assigned broker, if
+    /// the broker named one.
     pub(super) fn sent_away(
         &mut self,
         now: Nanos,
@@ -400,13 +405,15 @@ impl<S: Ticket> Machine<S> {
             return;
         };
         way.assigned = url;
-        // Whoever is sent from one to the next and never stays is not to run in circles as fast as the network is.
+        // Back off if the previous reassignment was recent, so that a reassignment loop does not
+        // spin at network speed.
         let settled = way
             .moved_at
             .is_none_or(|at| now.saturating_sub(at) >= pause);
         way.moved_at = Some(now);
         if !matches!(way.place, Place::Attached { .. }) {
-            // What was asked on the way is asked anew; an answer to it would be taken for one to that.
+            // Forget the pending lookup and open requests, whose responses could be mistaken for
+            // those of the new attempt.
             self.requests
                 .forget(|r| r == Request::Open(owner) || r == Request::Lookup(owner));
         }
@@ -424,7 +431,8 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// The topic has moved to another cluster; what closes it here follows.
+    /// Handles TOPIC_MIGRATED, which moves the topic to another cluster. The broker then closes the
+    /// producer or consumer.
     pub(super) fn migrated(
         &mut self,
         now: Nanos,
@@ -447,7 +455,7 @@ impl<S: Ticket> Machine<S> {
         }
     }
 
-    /// Of two URLs the one that suits a connection.
+    /// Selects the plain or the TLS URL, according to the connection's scheme.
     pub(super) fn suiting(
         &self,
         conn: ConnKey,
@@ -459,16 +467,17 @@ impl<S: Ticket> Machine<S> {
         url.filter(|url| is_url_of(url, is_secure))
     }
 
-    /// Who answers on a connection must be what was asked.
+    /// Returns the protocol error for an unexpected command.
     pub(super) fn unexpected(what: &str) -> Result<()> {
         Err(Error::Protocol(format!("unexpected {what}")))
     }
 }
 
-/// Longest URL of a broker, in bytes.
+/// Maximum length of a broker URL in bytes.
 const MAX_URL: usize = 1024;
 
-/// Whether a broker may be reached so. From a connection with TLS nobody is sent to one without: credentials would go over it.
+/// Returns whether a URL sent by a broker is acceptable. A TLS connection is never redirected to a
+/// plain one, which would expose the credentials.
 fn is_url_of(url: &str, secure: bool) -> bool {
     let tls = url.starts_with("pulsar+ssl://");
     !url.is_empty() && url.len() <= MAX_URL && (tls || !secure)

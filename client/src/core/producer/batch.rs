@@ -1,4 +1,4 @@
-//! Batches that are still open.
+//! A producer's open batches, which still accept messages.
 
 use std::collections::VecDeque;
 
@@ -8,31 +8,32 @@ use rustc_hash::FxHashMap;
 use super::{Batching, Nanos, Route, Ticket, fields};
 use crate::message::OutgoingMessage;
 
-/// A message and what came with it.
+/// A message waiting to be encoded, with its ticket.
 pub(crate) struct Queued<S> {
-    /// Boxed, because a change of a scalable topic moves all pending messages to other queues. The allocator keeps the memory of
-    /// the old queues, so large elements would take the process beyond its memory limit.
+    /// Boxed, because a layout change of a scalable topic moves all pending messages to other
+    /// queues. The allocator keeps the old queues' memory, so large elements would push the process
+    /// beyond its memory limit.
     pub(crate) message: Box<OutgoingMessage>,
     pub(crate) ticket: S,
-    /// When it was sent.
+    /// The time at which the application sent the message.
     pub(crate) at: Nanos,
     pub(crate) route: Route,
 }
 
 const _: () = assert!(size_of::<Queued<()>>() <= 32);
 
-/// The open batches of a producer: one, or one for each key or bucket.
+/// The open batches of a producer: a single batch, or one per key or entry bucket.
 pub(crate) struct Batches<S> {
     limits: Option<Batching>,
-    /// In the order of their first messages.
+    /// The open batches, ordered by their first messages.
     open: VecDeque<Vec<Queued<S>>>,
-    /// Where the batch of a key stands in `open`.
+    /// The index in `open` of each key's batch.
     keys: FxHashMap<Bytes, usize>,
-    /// The buckets of the batches in `open`, unless those are by key.
+    /// The entry bucket of each batch in `open`. Unused with key-based batching.
     buckets: Vec<u16>,
     messages: usize,
     bytes: usize,
-    /// When the first of all messages came.
+    /// The time at which the oldest message of the open batches was added.
     since: Nanos,
 }
 
@@ -49,12 +50,13 @@ impl<S: Ticket> Batches<S> {
         }
     }
 
-    /// Whether the message goes into a batch at all.
+    /// Returns whether batching is enabled and the message can be batched.
     pub(crate) fn takes(&self, message: &OutgoingMessage) -> bool {
         self.limits.is_some() && fields::can_be_batched(message)
     }
 
-    /// Whether it goes with what is open.
+    /// Returns whether the message can join the open batches: it must fit the size limit and have
+    /// the same schema version and transaction.
     pub(crate) fn fits(&self, queued: &Queued<S>) -> bool {
         let (message, transaction) = (&queued.message, queued.ticket.transaction());
         let Some(limits) = &self.limits else {
@@ -96,7 +98,8 @@ impl<S: Ticket> Batches<S> {
         self.buckets.iter().position(|it| *it == bucket)
     }
 
-    /// Whether the message would join a batch that is sent before another open one.
+    /// Returns whether the message would join a batch that is sent before another open batch, and
+    /// so overtake earlier messages.
     pub(crate) fn would_overtake(&self, queued: &Queued<S>) -> bool {
         let at = match self.limits.is_some_and(|limits| limits.by_key) {
             true => self
@@ -117,13 +120,14 @@ impl<S: Ticket> Batches<S> {
             .is_some_and(|l| self.messages >= l.max_messages || self.bytes >= l.max_bytes)
     }
 
-    /// When what is open must be sent.
+    /// Returns the time at which the open batches must be sent.
     pub(crate) fn due(&self) -> Option<Nanos> {
         let limits = self.limits.filter(|_| self.messages > 0)?;
         Some(self.since.saturating_add(limits.max_publish_delay))
     }
 
-    /// Takes the batch that was opened first. All must be taken before the next message comes.
+    /// Removes and returns the oldest open batch. All batches must be taken before the next message
+    /// is pushed.
     pub(crate) fn take(&mut self) -> Option<Vec<Queued<S>>> {
         let batch = self.open.pop_front();
         if self.open.is_empty() {
@@ -135,13 +139,14 @@ impl<S: Ticket> Batches<S> {
         batch
     }
 
-    /// Moves the tickets of messages that nobody waits for to `gone`.
+    /// Removes the abandoned messages from the open batches, and moves their tickets to `gone`.
     pub(crate) fn sweep(&mut self, gone: &mut Vec<S>) {
         let before = gone.len();
         for batch in &mut self.open {
             sweep(batch, gone);
         }
-        // Sizes stay as they were: the batch is sealed a little earlier.
+        // The size counters are reset only if all batches became empty. Otherwise the batch is
+        // merely sealed a little early.
         if gone.len() > before && self.open.iter().all(Vec::is_empty) {
             self.open.clear();
             self.keys.clear();
@@ -152,7 +157,7 @@ impl<S: Ticket> Batches<S> {
     }
 }
 
-/// Moves the tickets of messages that nobody waits for to `gone`.
+/// Removes the abandoned messages from `messages`, and moves their tickets to `gone`.
 pub(crate) fn sweep<S: Ticket>(messages: &mut Vec<Queued<S>>, gone: &mut Vec<S>) {
     if messages.iter().any(|queued| queued.ticket.abandoned()) {
         gone.extend(

@@ -1,4 +1,4 @@
-//! Messages to SEND frames: batches, compression, chunks.
+//! Encodes messages into SEND frames, including batching, compression and chunking.
 
 use bytes::{Bytes, BytesMut};
 use vela_codec::{batch::BatchWriter, checksum, compress, encode as frames, entry};
@@ -10,18 +10,19 @@ use super::segment::Original;
 use super::{Queued, fields};
 use crate::error::Error;
 
-/// Bytes that a chunk's metadata may grow by over that of the whole message, beside its uuid.
+/// Upper bound in bytes of the chunk fields that are added to a message's metadata, excluding the
+/// uuid.
 const CHUNK_FIELDS: usize = 40;
 
-/// Magic, checksum and metadata size, in bytes.
+/// Size in bytes of an entry's magic number, checksum and metadata size.
 const ENTRY_HEAD: usize = 10;
 
-/// What the producer's entries have in common.
+/// The encoding parameters shared by all entries of a producer.
 pub(crate) struct How<'a> {
     pub(crate) producer: ProducerKey,
     pub(crate) name: &'a str,
     pub(crate) compression: CompressionType,
-    /// Chunks are allowed, of at most so many bytes; 0: what the broker takes.
+    /// The maximum chunk size in bytes, where 0 means the broker's limit. `None` disables chunking.
     pub(crate) chunk: Option<usize>,
     pub(crate) schema_version: &'a Bytes,
     pub(crate) max_message_size: usize,
@@ -29,27 +30,28 @@ pub(crate) struct How<'a> {
     pub(crate) entry_hashes: Option<(u32, u32)>,
 }
 
-/// One SEND frame, kept until its receipt.
+/// One encoded SEND frame, kept until its receipt arrives.
 pub(crate) struct Encoded<S> {
     pub(crate) sequence: u64,
     pub(crate) highest: u64,
-    /// Everything in front of the payload.
+    /// The bytes of the frame that precede the payload.
     pub(crate) head: Bytes,
     pub(crate) payload: Bytes,
-    /// Where in `head` begins what the checksum covers.
+    /// The offset in `head` at which the checksummed bytes begin.
     covered: usize,
-    /// Messages in it if it is a batch, else 0.
+    /// Number of messages if the entry is a batch, otherwise 0.
     pub(crate) batch_size: i32,
     pub(crate) is_chunk: bool,
     pub(crate) is_first_chunk: bool,
-    /// Who waits for it: all messages of a batch; of chunks, the last has it.
+    /// The tickets of the entry's messages. For a chunked message, only the last chunk has the
+    /// ticket.
     pub(crate) sends: Vec<S>,
-    /// The messages of `sends`, if they may have to go to another segment.
+    /// The original messages of `sends`, kept if they may have to be rerouted to another segment.
     pub(super) originals: Vec<Original>,
 }
 
 impl<S> Encoded<S> {
-    /// Whether the bytes are still those that the checksum was computed of.
+    /// Returns whether the frame's bytes still match its checksum.
     pub(crate) fn is_intact(&self) -> bool {
         let Some((head, covered)) = self.head.split_at_checked(self.covered) else {
             return false;
@@ -59,7 +61,8 @@ impl<S> Encoded<S> {
     }
 }
 
-/// Encodes the messages of one entry. Without messages, nothing; a message in chunks gives several.
+/// Encodes the messages of one entry. Returns no frames for no messages, and several frames for a
+/// chunked message.
 pub(crate) fn encode<S: Ticket>(
     how: &How<'_>,
     next_sequence: &mut u64,
@@ -69,7 +72,8 @@ pub(crate) fn encode<S: Ticket>(
     if messages.len() > 1 {
         batch(how, next_sequence, messages, wall).map(|encoded| vec![encoded])
     } else {
-        // Alone it is no batch: so brokers see its key (and consumers need not open it).
+        // A single message is sent unbatched, so that brokers see its key and consumers need not
+        // unpack a batch.
         match messages.into_iter().next() {
             Some(queued) => single(how, next_sequence, queued, wall),
             None => Ok(Vec::new()),
@@ -83,7 +87,8 @@ fn take_sequence(next: &mut u64, wanted: Option<u64>) -> u64 {
     sequence
 }
 
-/// Pulsar reads the id from the metadata, and Vela from the command, which copies it from there.
+/// Sets the transaction id in the metadata, where Pulsar reads it. Vela reads it from the SEND
+/// command, which is filled from the metadata.
 fn set_transaction(metadata: &mut MessageMetadata, id: Option<TransactionId>) {
     metadata.txnid_most_bits = id.map(|id| id.coordinator);
     metadata.txnid_least_bits = id.map(|id| id.number);
@@ -124,7 +129,8 @@ fn batch<S: Ticket>(
         highest = sequence;
         let (mut single, payload) = fields::single(*queued.message, sequence);
         single.exact = fields::exact(strings, &mut single.partition_key, &mut single.properties);
-        // There is no limit of the writer to meet but that of 32 bits, and payloads are far below.
+        // The batch writer fails only if a size exceeds 32 bits, which real payloads do not
+        // approach.
         if writer.push(single, &payload).is_err() {
             let (size, limit) = (payload.len(), how.max_message_size);
             return Err((sends, Error::MessageTooLarge { size, limit }));
@@ -166,13 +172,15 @@ fn single<S: Ticket>(
     let Some(wanted) = how.chunk else {
         return fits(how, frame(how, &metadata, payload, sends)).map(|encoded| vec![encoded]);
     };
-    // The time tells it from the message that an earlier process of this name has left incomplete.
+    // The publish time distinguishes this message from an incomplete one left by an earlier
+    // producer with the same name.
     let uuid = format!("{}-{sequence}-{}", how.name, metadata.publish_time);
     let overhead = ENTRY_HEAD + prost_len(&metadata) + uuid.len() + CHUNK_FIELDS;
     let Some(room) = how
         .max_message_size
         .checked_sub(overhead)
-        // With less, or so little that the chunks would take up a multiple of the message, it cannot be sent.
+        // Reject the message if the metadata leaves so little space per chunk that the chunks would
+        // be several times its size.
         .filter(|&room| room > 0 && (room >= overhead / 4 || room >= payload.len()))
     else {
         let (size, limit) = (overhead, how.max_message_size);
@@ -203,7 +211,8 @@ fn single<S: Ticket>(
     Ok(entries)
 }
 
-/// Completes a message that has an entry of its own. An encrypted payload is not compressed.
+/// Completes the metadata and payload of an unbatched message. An encrypted payload is not
+/// compressed.
 fn complete_alone(
     how: &How<'_>,
     metadata: &mut MessageMetadata,
@@ -226,7 +235,8 @@ fn complete_alone(
     Ok(payload)
 }
 
-/// What is the same for all entries: name, schema, compression.
+/// Sets the metadata common to all entries (producer name, schema version) and compresses the
+/// payload.
 fn complete(how: &How<'_>, metadata: &mut MessageMetadata, payload: Bytes) -> Result<Bytes, Error> {
     metadata.producer_name = how.name.to_owned();
     (metadata.entry_hash_min, metadata.entry_hash_max) = how.entry_hashes.unzip();
@@ -289,7 +299,7 @@ fn frame<S>(
     }
 }
 
-/// The broker's limit is on metadata and payload together.
+/// Checks an entry against the broker's size limit, which applies to metadata and payload together.
 fn fits<S>(how: &How<'_>, encoded: Encoded<S>) -> Result<Encoded<S>, (Vec<S>, Error)> {
     let size = encoded.head.len() - encoded.covered + 6 + encoded.payload.len();
     let limit = how.max_message_size;

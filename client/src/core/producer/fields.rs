@@ -1,11 +1,11 @@
-//! A message's fields in the places the protocol has for them.
+//! Maps an outgoing message's fields to the protocol's metadata messages.
 
 use bytes::Bytes;
 use vela_proto::{Exact, KeyValue, MessageMetadata, SingleMessageMetadata, Strings};
 
 use crate::message::{MessageKey, OutgoingMessage};
 
-/// Bytes it takes in a batch, or a little more.
+/// Returns an upper estimate of the bytes that a message occupies in a batch.
 pub(crate) fn batch_len(message: &OutgoingMessage) -> usize {
     const FIXED: usize = 32;
     let properties = message.properties.iter();
@@ -17,7 +17,8 @@ pub(crate) fn batch_len(message: &OutgoingMessage) -> usize {
         + properties.sum::<usize>()
 }
 
-/// Whether it may share an entry with others.
+/// Returns whether a message may be batched. Delayed messages and messages with `replicate_to` may
+/// not.
 pub(crate) fn can_be_batched(message: &OutgoingMessage) -> bool {
     message.deliver_at.is_none() && message.replicate_to.is_empty()
 }
@@ -29,7 +30,7 @@ fn split_key(key: Option<MessageKey>) -> (Option<String>, Option<bool>) {
     }
 }
 
-/// Everything but the payload, as one message of a batch says it.
+/// Splits a message into its `SingleMessageMetadata` for a batch and its payload.
 pub(crate) fn single(message: OutgoingMessage, sequence_id: u64) -> (SingleMessageMetadata, Bytes) {
     let (partition_key, partition_key_b64_encoded) = split_key(message.key);
     let metadata = SingleMessageMetadata {
@@ -45,7 +46,8 @@ pub(crate) fn single(message: OutgoingMessage, sequence_id: u64) -> (SingleMessa
     (metadata, message.payload)
 }
 
-/// What a batch says of itself for its first message, as other clients do: its key for Key_Shared, its schema.
+/// Builds a batch's metadata from its first message, as other clients do: the keys for Key_Shared,
+/// and the schema version.
 pub(crate) fn of_batch(message: &OutgoingMessage) -> MessageMetadata {
     let (partition_key, partition_key_b64_encoded) = split_key(message.key.clone());
     MessageMetadata {
@@ -57,7 +59,7 @@ pub(crate) fn of_batch(message: &OutgoingMessage) -> MessageMetadata {
     }
 }
 
-/// Everything but the payload, as a message of its own says it.
+/// Splits an unbatched message into its `MessageMetadata` and its payload.
 pub(crate) fn alone(message: OutgoingMessage) -> (MessageMetadata, Bytes) {
     let (partition_key, partition_key_b64_encoded) = split_key(message.key);
     let metadata = MessageMetadata {
@@ -75,7 +77,8 @@ pub(crate) fn alone(message: OutgoingMessage) -> (MessageMetadata, Bytes) {
     (metadata, message.payload)
 }
 
-/// Strings that are not all text, in the place of a message's own.
+/// Replaces a message's text key and properties with raw `strings` that are not all valid UTF-8, if
+/// given.
 pub(crate) fn exact<const NAME: u32, const KEY: u32, const PROPERTIES: u32>(
     strings: Option<Strings>,
     key: &mut Option<String>,

@@ -1,9 +1,11 @@
-//! One producer: what it was given to send, in order, until the broker has it.
+//! The state machine of one producer, which keeps its messages in order until the broker confirms
+//! them.
 //!
-//! A message goes through three places: an open batch; the queue of entries, sealed and not encoded; and, encoded, the front part of the
-//! same queue, which is what was given to the connection and waits for receipts. Sequence ids are given out when an entry is encoded, so a
-//! message that nobody waits for any more can be skipped until then and leaves no gap. What was encoded stays as it is, and is sent again,
-//! byte for byte, after a reconnect.
+//! A message passes through three stages: an open batch, a sealed but not yet encoded entry in the
+//! queue, and an encoded entry at the front of the same queue, which has been passed to the
+//! connection and waits for its receipt. Sequence ids are assigned during encoding, so an abandoned
+//! message can be skipped until then without leaving a gap. An encoded entry never changes, and is
+//! resent byte for byte after a reconnect.
 
 pub(crate) mod batch;
 mod encode;
@@ -31,43 +33,44 @@ use encode::Encoded;
 pub(crate) use segment::{Route, SegmentState};
 pub use settings::{AccessMode, Batching};
 
-/// A send that was not taken: nothing of it is left in the machine.
+/// A rejected send. The state machine keeps nothing of it.
 #[derive(Debug)]
 pub struct Refused<S> {
-    /// What was to be sent.
+    /// The message that was rejected.
     pub message: OutgoingMessage,
-    /// What came with it.
+    /// The ticket that was attached to the send.
     pub ticket: S,
-    /// Why.
+    /// The reason for the rejection.
     pub error: Error,
 }
 
-/// What a frame about sends asks of the machine.
+/// The action that the state machine must take after a SEND_RECEIPT or SEND_ERROR.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Fine,
-    /// The two ends no longer agree: close the connection, so that both start anew.
+    /// Client and broker disagree about the pending sends. Close the connection, so that both start
+    /// again.
     CloseConnection(String),
-    /// Close and open the producer again, and send again what has no receipt.
+    /// Close and reopen the producer, then resend all entries without a receipt.
     Reopen(Error),
-    /// The producer is at its end.
+    /// The producer has failed permanently.
     Terminal(Error),
 }
 
-/// An entry to be.
+/// A pending entry in the producer's queue, either sealed or already encoded.
 struct Op<S> {
     serial: u64,
-    /// When its first message was sent.
+    /// The time at which the application sent the entry's first message.
     created: Nanos,
-    /// No message in it or behind it has a lower [`Route::number`].
+    /// A lower bound of the [`Route::number`] of all messages in this and later entries.
     first_number: u64,
     body: Body<S>,
 }
 
 enum Body<S> {
-    /// Never on the wire.
+    /// Messages that have not been encoded or written yet.
     Sealed(Vec<Queued<S>>),
-    /// As it goes over the wire.
+    /// An encoded SEND frame.
     Encoded(Encoded<S>),
 }
 
@@ -90,7 +93,7 @@ impl<S> Op<S> {
 pub(crate) struct Producer<S> {
     key: ProducerKey,
     pub(crate) config: ProducerConfig,
-    /// As the broker said it.
+    /// The producer name, as confirmed or assigned by the broker.
     pub(crate) name: String,
     pub(crate) name_from_broker: bool,
     pub(crate) epoch: u64,
@@ -98,27 +101,28 @@ pub(crate) struct Producer<S> {
     pub(crate) schema_version: Bytes,
     pub(crate) last_sequence_id: i64,
     pub(crate) opened_once: bool,
-    /// On the connection, and ready.
+    /// Whether the producer is open on a connection and may send.
     pub(crate) ready: bool,
     max_message_size: usize,
     next_sequence: u64,
     batches: Batches<S>,
     ops: VecDeque<Op<S>>,
-    /// The first so many of `ops` were given to the connection.
+    /// Number of entries at the front of `ops` that have been passed to the connection.
     given: usize,
     next_serial: u64,
-    /// Messages without an end.
+    /// Number of messages that have neither succeeded nor failed.
     pending: usize,
-    /// Flushes and the last serial each waits for.
+    /// The pending flushes, each with the serial number of the last entry that it waits for.
     flushes: VecDeque<(u64, u64)>,
     flushed: Vec<u64>,
     next_flush: u64,
-    /// Where the first chunk lies of the message whose chunks are being answered.
+    /// The position of the first chunk of the chunked message whose receipts are currently
+    /// arriving.
     first_chunk: Option<(u64, u64)>,
     ends: Vec<SendsDone<S>>,
-    /// Set if the topic is a segment of a scalable one.
+    /// Set if the producer's topic is a segment of a scalable topic.
     pub(crate) segment: Option<SegmentState>,
-    /// The [`Route::number`] of the message that began the open batches.
+    /// The [`Route::number`] of the first message in the open batches.
     first_number: u64,
 }
 
@@ -152,7 +156,7 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Takes a message. It is in a batch or in the queue afterwards.
+    /// Accepts a message into an open batch or into the queue of entries.
     pub(crate) fn send(
         &mut self,
         now: Nanos,
@@ -199,14 +203,15 @@ impl<S: Ticket> Producer<S> {
         if limit > 0 && self.pending >= limit {
             return Some(Error::ProducerQueueIsFull { pending: limit });
         }
-        // What the metadata takes is known when it is encoded; this finds most of what will not do at once.
+        // An early check that catches most oversized messages. The metadata's size is only known
+        // during encoding.
         let (size, limit) = (message.payload.len(), self.max_message_size);
         let uncompressed = self.config.compression == proto::CompressionType::None;
         (self.opened_once && !self.config.chunking && uncompressed && size > limit)
             .then_some(Error::MessageTooLarge { size, limit })
     }
 
-    /// What is in open batches goes to the queue.
+    /// Seals the open batches and moves them to the queue of entries.
     pub(crate) fn seal(&mut self) {
         while let Some(mut messages) = self.batches.take() {
             if self.segment.is_some() {
@@ -230,7 +235,8 @@ impl<S: Ticket> Producer<S> {
         self.ops.push_back(op);
     }
 
-    /// Answers once everything that was sent until now has its end; see [`take_flushed`](Self::take_flushed).
+    /// Starts a flush and returns its id. [`take_flushed`](Self::take_flushed) yields the id once
+    /// all earlier sends have completed.
     pub(crate) fn flush(&mut self) -> u64 {
         self.seal();
         let flush = self.next_flush;
@@ -253,7 +259,7 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// The broker has opened the producer, here or again.
+    /// Handles the broker's confirmation that the producer is open, initially or after a reconnect.
     pub(crate) fn opened(
         &mut self,
         success: proto::CommandProducerSuccess,
@@ -273,13 +279,14 @@ impl<S: Ticket> Producer<S> {
         self.given = 0;
     }
 
-    /// The connection is gone, or the broker has closed the producer: everything without a receipt will be sent again.
+    /// Handles a lost connection or a close by the broker. All entries without a receipt will be
+    /// resent.
     pub(crate) fn detached(&mut self) {
         self.ready = false;
         self.given = 0;
     }
 
-    /// Gives the connection what it has room for.
+    /// Writes queued entries to the connection's output for as long as it has space.
     pub(crate) fn fill(&mut self, wall: impl Fn(Nanos) -> u64, out: &mut Output) {
         while self.ready && out.has_room() {
             let Some(op) = self.ops.get_mut(self.given) else {
@@ -298,12 +305,14 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Whether there is something for the connection.
+    /// Returns whether the producer is ready and has entries that it has not passed to the
+    /// connection.
     pub(crate) fn has_more(&self) -> bool {
         self.ready && self.given < self.ops.len()
     }
 
-    /// Encodes the sealed entry at `given`, whose messages these are: it becomes an encoded one, several (chunks), or none.
+    /// Encodes the `messages` of the sealed entry at index `given`. The result is one entry,
+    /// several entries for a chunked message, or none.
     fn encode(&mut self, messages: Vec<Queued<S>>, wall: &impl Fn(Nanos) -> u64) {
         let (gone, mut messages): (Vec<_>, Vec<_>) =
             if messages.iter().any(|q| q.ticket.abandoned()) {
@@ -341,7 +350,8 @@ impl<S: Ticket> Producer<S> {
         match encode::encode(&how, &mut self.next_sequence, messages, wall) {
             Ok(mut entries) => {
                 self.keep(&mut entries, originals);
-                // In the same place: taking it out and putting it back would move a long queue twice for each message.
+                // Replace the entry in place. Removing and reinserting it would shift a long queue
+                // twice per message.
                 let mut entries = entries.into_iter();
                 match (self.ops.get_mut(at), entries.next()) {
                     (Some(op), Some(first)) => op.body = Body::Encoded(first),
@@ -366,7 +376,7 @@ impl<S: Ticket> Producer<S> {
         self.settle_flushes();
     }
 
-    /// A SEND_RECEIPT.
+    /// Handles SEND_RECEIPT.
     pub(crate) fn receipt(
         &mut self,
         sequence: u64,
@@ -412,7 +422,7 @@ impl<S: Ticket> Producer<S> {
         Verdict::Fine
     }
 
-    /// A SEND_ERROR.
+    /// Handles SEND_ERROR.
     pub(crate) fn send_error(
         &mut self,
         sequence: u64,
@@ -456,7 +466,7 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Fails the message of the entry at `at`: with it go all its chunks.
+    /// Fails the entry at index `at`, and all other chunks of the same message.
     fn fail_entry(&mut self, at: usize, error: Error) {
         let Some(op) = self.ops.get(at) else { return };
         let (serial, chunked) = (op.serial, op.encoded().is_some_and(|e| e.is_chunk));
@@ -466,7 +476,7 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Everything ends.
+    /// Fails all pending sends with `error`.
     pub(crate) fn fail_all(&mut self, error: &Error) {
         self.seal();
         while !self.ops.is_empty() {
@@ -474,11 +484,11 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Skips what nobody waits for any more and was never on the wire.
+    /// Drops the abandoned messages that have never been written.
     pub(crate) fn sweep(&mut self) {
         let mut gone = Vec::new();
         self.batches.sweep(&mut gone);
-        // In one go: taking them out one by one moves the rest each time.
+        // Use a single pass, because removing entries one by one would shift the queue each time.
         self.ops.retain_mut(|op| match &mut op.body {
             Body::Sealed(messages) => {
                 batch::sweep(messages, &mut gone);
@@ -519,7 +529,7 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Ends of sends since the last call.
+    /// Drains the sends that have completed since the last call.
     pub(crate) fn take_ends(&mut self) -> impl Iterator<Item = SendsDone<S>> {
         self.ends.drain(..)
     }
@@ -528,12 +538,12 @@ impl<S: Ticket> Producer<S> {
         !self.ends.is_empty() || !self.flushed.is_empty()
     }
 
-    /// Flushes that are done since the last call.
+    /// Drains the ids of the flushes that have completed since the last call.
     pub(crate) fn take_flushed(&mut self) -> impl Iterator<Item = u64> {
         self.flushed.drain(..)
     }
 
-    /// Messages that have no end yet.
+    /// Returns the number of messages that have neither succeeded nor failed.
     pub(crate) fn pending(&self) -> usize {
         self.pending
     }

@@ -1,5 +1,6 @@
-//! What the producer of a segment does beyond that of an ordinary topic: it makes a batch for each bucket, and can give its
-//! messages back, encoded ones too, for the children of a sealed segment.
+//! The additional behavior of a producer for a scalable topic's segment. It builds one batch per
+//! entry bucket, and can return its unconfirmed messages, even encoded ones, for rerouting to the
+//! children of a sealed segment.
 
 use bytes::Bytes;
 use vela_proto::CompressionType;
@@ -10,19 +11,21 @@ use super::encode::Encoded;
 use super::{Body, Producer, Queued};
 use crate::message::OutgoingMessage;
 
-/// Where a message belongs in a scalable topic. On an ordinary topic it has the default.
+/// The routing information of a message for a scalable topic. Messages for ordinary topics use the
+/// default value.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Route {
-    /// Its place among all messages of the topic's producer.
+    /// The message's position in the send order of the scalable topic's producer.
     pub(crate) number: u64,
-    /// Chooses the segment.
+    /// The hash that selects the segment.
     pub(crate) hash: u32,
     pub(crate) bucket_hash: u16,
-    /// The index of its bucket in the present segment.
+    /// The index of the message's entry bucket in its current segment.
     pub(crate) bucket: u16,
 }
 
-/// A message of an encoded entry, without its ticket.
+/// The unencoded form of a message in an encoded entry, without its ticket. It is kept for
+/// rerouting.
 pub(super) struct Original {
     message: Box<OutgoingMessage>,
     at: Nanos,
@@ -31,9 +34,9 @@ pub(super) struct Original {
 
 pub(crate) struct SegmentState {
     pub(crate) segment: Segment,
-    /// The layout does not have the segment as an active one any more, so it gets no further messages.
+    /// Whether the segment is no longer active in the layout, and so gets no new messages.
     pub(crate) is_draining: bool,
-    /// The serial of the first entry that the broker has refused because of the seal.
+    /// The serial number of the first entry that the broker rejected because the segment is sealed.
     refused: Option<u64>,
 }
 
@@ -48,7 +51,8 @@ impl SegmentState {
 }
 
 impl<S: Ticket> Producer<S> {
-    /// Takes a message that is routed to this segment. Messages must come in the order of their numbers.
+    /// Accepts a message that was routed to this segment. Messages must be pushed in ascending
+    /// `Route::number` order.
     pub(crate) fn push_routed(&mut self, mut queued: Queued<S>) {
         let route = &mut queued.route;
         if let Some(state) = &self.segment {
@@ -57,20 +61,23 @@ impl<S: Ticket> Producer<S> {
             route.bucket = u16::try_from(bucket).unwrap_or(u16::MAX);
         }
 
-        // Deduplication would drop a message that a higher sequence id has overtaken.
+        // Keep explicit sequence ids in order, because deduplication would drop a message that a
+        // higher id has overtaken.
         if queued.message.sequence_id.is_some() && self.batches.would_overtake(&queued) {
             self.seal();
         }
         self.push(queued);
     }
 
-    /// No message without an end has a lower number than this.
+    /// Returns a lower bound of the `Route::number` of all pending messages, or `None` if there are
+    /// none.
     pub(crate) fn oldest_number(&self) -> Option<u64> {
         let open = (self.pending > 0).then_some(self.first_number);
         self.ops.front().map(|op| op.first_number).or(open)
     }
 
-    /// The broker has refused the entry at `at`, or one that has timed out, because the segment is sealed.
+    /// Records that the broker rejected an entry because the segment is sealed. `at` is the entry's
+    /// index, or `None` if it has already timed out.
     pub(super) fn refused_by_seal(&mut self, at: Option<usize>) {
         let serial = at.and_then(|at| self.ops.get(at)).map_or(0, |op| op.serial);
         if let Some(state) = &mut self.segment {
@@ -78,7 +85,7 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Whether the segment is sealed and no more receipts will come.
+    /// Returns whether the segment is sealed and no more receipts will arrive.
     pub(crate) fn is_finished(&self) -> bool {
         self.segment.as_ref().is_some_and(|state| {
             let is_answered = match state.refused {
@@ -90,7 +97,7 @@ impl<S: Ticket> Producer<S> {
         })
     }
 
-    /// Gives up all messages that have no end, with their tickets.
+    /// Moves all pending messages, with their tickets, into `messages` for rerouting.
     pub(crate) fn take_back(&mut self, messages: &mut impl Extend<Queued<S>>) {
         self.seal();
 
@@ -99,7 +106,8 @@ impl<S: Ticket> Producer<S> {
                 Body::Sealed(unsent) => messages.extend(unsent),
                 Body::Encoded(mut entry) => {
                     if self.shares_payloads(&entry) {
-                        // A slice would keep the whole batch in memory, after its other messages have gone into new ones.
+                        // Copy the payloads. A slice would keep the whole old batch in memory after
+                        // its other messages have moved to new batches.
                         for Original { message, .. } in &mut entry.originals {
                             message.payload = Bytes::copy_from_slice(&message.payload);
                         }
@@ -117,15 +125,16 @@ impl<S: Ticket> Producer<S> {
         (self.given, self.pending) = (0, 0);
     }
 
-    /// The lowest and the highest bucket hash of an entry, if its metadata is to have them.
+    /// Returns the minimum and maximum bucket hash of an entry's messages, if the entry's metadata
+    /// must carry them.
     pub(super) fn entry_hashes(&self, messages: &[Queued<S>]) -> Option<(u32, u32)> {
         self.segment.as_ref().and(self.config.batching)?;
         let hashes = messages.iter().map(|it| u32::from(it.route.bucket_hash));
         hashes.clone().min().zip(hashes.max())
     }
 
-    /// What [`take_back`](Self::take_back) needs of messages that are about to be encoded. The encoder gets the copies, so that
-    /// the long-lived allocations stay in place.
+    /// Saves what [`take_back`](Self::take_back) needs of messages that are about to be encoded.
+    /// The encoder gets the clones, so that the long-lived allocations stay in place.
     pub(super) fn originals(&self, messages: &mut [Queued<S>]) -> Vec<Original> {
         let original = |it: &mut Queued<S>| {
             let copy = it.message.clone();
@@ -141,13 +150,15 @@ impl<S: Ticket> Producer<S> {
         }
     }
 
-    /// Whether the payloads of an entry's originals are slices of its own.
+    /// Returns whether the payloads of an entry's original messages are slices of the entry's
+    /// payload.
     fn shares_payloads(&self, entry: &Encoded<S>) -> bool {
         entry.batch_size > 0 && self.config.compression == CompressionType::None
     }
 
-    /// Leaves the originals with the entry that has their tickets. Their payloads become slices of an uncompressed batch,
-    /// because admission has charged each payload once.
+    /// Stores the original messages in the entry that has their tickets. In an uncompressed batch,
+    /// their payloads become slices of the batch, because admission control charged each payload
+    /// only once.
     pub(super) fn keep(&self, entries: &mut [Encoded<S>], mut originals: Vec<Original>) {
         let Some(entry) = entries.last_mut() else {
             return;
@@ -165,7 +176,8 @@ impl<S: Ticket> Producer<S> {
     }
 }
 
-/// The payload of a batch's first message, which has `len` bytes, and the messages after it.
+/// Splits an encoded batch into the first message's payload of `len` bytes and the remaining
+/// messages.
 fn split_message(batch: &[u8], len: usize) -> Option<(&[u8], &[u8])> {
     let (metadata_len, rest) = batch.split_first_chunk()?;
     rest.get(u32::from_be_bytes(*metadata_len) as usize..)?

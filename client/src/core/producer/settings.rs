@@ -1,20 +1,21 @@
-//! Access modes and the limits of batches.
+//! Producer access modes and batching limits.
 
 use vela_proto as proto;
 
 use super::super::{MILLIS, Nanos};
 
-/// Whether others may produce to the topic at the same time (PIP-68).
+/// Whether other producers may publish to the topic at the same time (PIP-68).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum AccessMode {
-    /// Others may.
+    /// Any number of producers may publish.
     #[default]
     Shared,
-    /// Nobody else may; opening fails if somebody does.
+    /// Only this producer may publish. Creating it fails if the topic has another producer.
     Exclusive,
-    /// Nobody else may; opening waits until nobody does, however long.
+    /// Only this producer may publish. Creating it waits, without a time limit, until the topic has
+    /// no other producer.
     WaitForExclusive,
-    /// Nobody else may; whoever does is put out.
+    /// Only this producer may publish. Existing producers are fenced and disconnected.
     ExclusiveWithFencing,
 }
 
@@ -29,16 +30,16 @@ impl AccessMode {
     }
 }
 
-/// When a batch is sent: at whichever limit comes first.
+/// The limits of a batch. A batch is sent as soon as any limit is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Batching {
-    /// Most messages in a batch.
+    /// Maximum number of messages in a batch.
     pub max_messages: usize,
-    /// Most bytes in a batch, before compression.
+    /// Maximum size of a batch in bytes, before compression.
     pub max_bytes: usize,
-    /// Longest wait of its first message.
+    /// Maximum time that a batch's first message waits before the batch is sent.
     pub max_publish_delay: Nanos,
-    /// A batch holds messages of one key only, as Key_Shared subscriptions need it.
+    /// Whether each batch holds messages of only one key, as Key_Shared subscriptions require.
     pub by_key: bool,
 }
 

@@ -1,4 +1,4 @@
-//! A producer by itself: what nobody waits for any more.
+//! Tests of how a producer skips abandoned sends.
 #![allow(clippy::unwrap_used, clippy::panic, clippy::indexing_slicing)]
 
 use std::cell::Cell;
@@ -80,7 +80,7 @@ fn an_entry_nobody_waits_for_is_not_sent_at_all() {
     let mut out = Output::default();
     producer.fill(|_| 0, &mut out);
     assert_eq!(ended(&mut producer), [(0, false), (1, false)]);
-    // The one that is left is the first on the wire.
+    // The remaining message is the first to be written, so it gets sequence id 0.
     assert_eq!(producer.receipt(0, u64::MAX, 1, 1), Verdict::Fine);
     assert_eq!(ended(&mut producer), [(2, true)]);
     assert_eq!(producer.take_flushed().collect::<Vec<_>>(), [flush]);

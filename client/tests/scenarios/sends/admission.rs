@@ -1,4 +1,5 @@
-//! Sends against a limit: the room is given back before anybody learns of the end, and nobody waits where waiting could last for ever.
+//! Tests of sends at the memory limit. Memory is released before the caller is notified, and no
+//! send waits where that could deadlock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -19,7 +20,7 @@ async fn client(url: &str) -> Client {
     client.build().await.unwrap()
 }
 
-/// Ends with what is queued: counts it and says that it is empty.
+/// Waits until the client has released all its reserved memory.
 async fn unused(client: &Client) {
     eventually("the memory is given back", || client.memory().used() == 0).await;
 }
@@ -45,7 +46,8 @@ fn a_loop_that_awaits_nothing_is_held_at_the_limit() {
             let id = in_time("a receipt", results.recv()).await.unwrap().unwrap();
             assert!(ids.insert(id), "{id} twice");
         }
-        // Tasks would count a while after the room is given back, so what is counted is the room: that of 512 sends.
+        // Check the peak memory, which allows 512 sends. A count of pending sends would lag behind
+        // the release of their memory.
         assert_eq!(LIMIT / (PAYLOAD + MESSAGE_OVERHEAD), 512);
         assert!(client.memory().peak() <= LIMIT);
         unused(&client).await;
@@ -53,7 +55,8 @@ fn a_loop_that_awaits_nothing_is_held_at_the_limit() {
     });
 }
 
-/// The same by callbacks from a thread, where an end is counted before the next end can give its room back.
+/// Sends from a thread with callbacks. Each callback counts its send before the next send's memory
+/// is released, so the pending count is exact to within one.
 #[test]
 #[ignore = "needs a broker"]
 fn sends_of_a_thread_are_held_at_the_limit() {
@@ -79,7 +82,8 @@ fn sends_of_a_thread_are_held_at_the_limit() {
         });
         eventually("all callbacks", || done.load(Ordering::Acquire) == SENDS).await;
         let peak = sender.join().unwrap();
-        // 512 have their room; one more has given it back, and its callback is about to count.
+        // 512 sends hold memory, and one more may have released it without its callback having run
+        // yet.
         assert!(peak <= 513, "{peak} sends outstanding");
         assert!(client.memory().peak() <= LIMIT);
         unused(&client).await;
@@ -114,7 +118,8 @@ fn a_loop_that_may_not_wait_is_told_so() {
     });
 }
 
-/// Fills the limit, then sends once more in each callback: there is room for it, or it is told at once; it never waits.
+/// Fills the memory limit, then sends again from each callback. That send must be admitted or
+/// rejected immediately, and never wait.
 async fn send_in_callbacks(client: &Client, producer: &Producer<bytes::Bytes>, cold: bool) {
     let (told, found) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     let ends = Arc::new(AtomicUsize::new(0));
@@ -124,7 +129,7 @@ async fn send_in_callbacks(client: &Client, producer: &Producer<bytes::Bytes>, c
         let (told, found) = (Arc::clone(&told), Arc::clone(&found));
         let (first, second) = (Arc::clone(&ends), Arc::clone(&ends));
         let callback = move |_| {
-            // block_if_queue_full is set, and still this does not wait.
+            // This send must not wait, although `block_if_queue_full` is set.
             let again = inner.send_with(value(), move |_| {
                 second.fetch_add(1, Ordering::AcqRel);
             });
@@ -135,7 +140,8 @@ async fn send_in_callbacks(client: &Client, producer: &Producer<bytes::Bytes>, c
             };
             first.fetch_add(1, Ordering::AcqRel);
         };
-        // Where the producer is cold nothing ends while the limit is being filled: what does not fit is not waited for.
+        // While the producer is still opening, no send completes, so stop at the limit instead of
+        // blocking.
         if cold && client.memory().used() + PAYLOAD + MESSAGE_OVERHEAD > LIMIT {
             break;
         }
@@ -168,7 +174,8 @@ fn a_send_in_a_callback_of_a_receipt_never_waits() {
             .build()
             .await
             .unwrap();
-        // spawn_blocking threads belong to a runtime: they are refused where they would wait, so the limit is filled by an own thread.
+        // Use a plain thread to fill the limit. A `spawn_blocking` thread belongs to the runtime,
+        // so its blocking sends would be rejected.
         let sender = producer.clone();
         let (told, found) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
         let ends = Arc::new(AtomicUsize::new(0));
@@ -212,7 +219,8 @@ fn a_send_in_a_callback_of_a_receipt_never_waits() {
     });
 }
 
-/// The partitions' producers are opened by the first message, so what fills the limit waits for that.
+/// The partition producers start lazily, so the sends that fill the limit are queued while they
+/// open.
 #[test]
 #[ignore = "needs a broker"]
 fn a_send_in_a_callback_of_a_producer_being_opened_never_waits() {
@@ -225,7 +233,7 @@ fn a_send_in_a_callback_of_a_producer_being_opened_never_waits() {
             .lazy_start_partitioned_producers(true);
         let producer = producer.build().await.unwrap();
         send_in_callbacks(&client, &producer, true).await;
-        // And one that fails before it is on the wire: its end comes from the same place.
+        // Also test a send that fails before it is written. Its callback must not wait either.
         let small = client
             .producer(&topic)
             .lazy_start_partitioned_producers(true);
@@ -237,7 +245,8 @@ fn a_send_in_a_callback_of_a_producer_being_opened_never_waits() {
             sender.send((result, again)).unwrap();
         });
         if let Err(error) = sent {
-            // It was opened faster than the message came.
+            // The producer opened before the send, so the oversized message was rejected
+            // synchronously.
             assert!(matches!(error, Error::MessageTooLarge { .. }), "{error}");
             return unused(&client).await;
         }
@@ -251,7 +260,8 @@ fn a_send_in_a_callback_of_a_producer_being_opened_never_waits() {
     });
 }
 
-/// Sends into a topic while something is done to it, and answers how many were stored and what became of the others.
+/// Sends to a topic while `during` runs, and returns the number of stored messages and the outcome
+/// of the other sends.
 async fn send_during(
     client: &Client,
     producer: &Producer<bytes::Bytes>,
@@ -310,7 +320,7 @@ fn a_topic_sealed_in_mid_flight_ends_every_send_and_gives_back_all_room() {
         let client = client(&broker.url).await;
         let topic = topic("sealed");
         broker.create_partitions(&topic, 2);
-        // One partition is sealed; the other goes on.
+        // One partition is terminated, and the other continues to accept messages.
         let producer = client
             .producer(&topic)
             .batching(false)
@@ -387,7 +397,7 @@ fn max_pending_messages_is_a_limit_of_its_own() {
     run(async |broker| {
         let client = Client::builder(&broker.url).build().await.unwrap();
         let producer = client.producer(topic("pending")).max_pending_messages(10);
-        // A batch that nothing fills: what is pending stays.
+        // The batch never fills or times out, so its messages stay pending.
         let producer = producer.batching_max_publish_delay(Duration::from_secs(3_600));
         let producer = producer.send_timeout(Duration::ZERO).build().await.unwrap();
         let mut receipts = Vec::new();

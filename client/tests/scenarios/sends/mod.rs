@@ -1,4 +1,4 @@
-//! What a producer promises of its sends, against a real broker.
+//! Tests of a producer's guarantees for its sends, against a real broker.
 
 mod admission;
 mod stalled;

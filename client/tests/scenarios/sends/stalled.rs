@@ -1,4 +1,4 @@
-//! Sends while the broker stands still: a socket in between that can stop passing bytes on.
+//! Tests of sends while the broker is stalled, using a proxy that can stop forwarding.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use vela_client::{Client, Error};
 
 use crate::harness::{LIMIT, eventually, in_time, run, topic};
 
-/// Passes bytes on between a client and the broker, while it may.
+/// A TCP proxy between the client and the broker that can be stalled.
 struct Proxy {
     url: String,
     stalled: Arc<AtomicBool>,
@@ -64,8 +64,9 @@ async fn pass(
 const MEMORY: u64 = 1 << 20;
 const PAYLOAD: usize = 1024;
 
-/// Futures are dropped and timed out by the hundred while nothing moves: the room they take stays taken as long as their messages are
-/// queued, so no more than the limit is ever there, and all of it comes back.
+/// Drops or times out hundreds of send futures while the broker is stalled. Their memory stays
+/// reserved while their messages are queued, so the limit is never exceeded, and all memory is
+/// released in the end.
 #[test]
 #[ignore = "needs a broker"]
 fn a_storm_of_cancelled_and_timed_out_sends_stays_within_the_limit() {
@@ -86,9 +87,9 @@ fn a_storm_of_cancelled_and_timed_out_sends_stays_within_the_limit() {
             for number in 0..2_000_u32 {
                 match producer.try_send(vec![1; PAYLOAD]) {
                     Ok(receipt) if number % 3 == 0 => kept.push(receipt),
-                    // Given up at once.
+                    // Abandon the send immediately.
                     Ok(receipt) if number % 3 == 1 => drop(receipt),
-                    // Given up after a time of the caller's.
+                    // Abandon the send after a caller-side timeout.
                     Ok(receipt) => {
                         let patience = Duration::from_micros(u64::from(number % 50));
                         drop(tokio::time::timeout(patience, receipt).await);
@@ -135,7 +136,8 @@ fn a_send_times_out_while_the_broker_stands_still_and_the_next_do_not() {
         }
         eventually("the memory is given back", || client.memory().used() == 0).await;
         proxy.stall(false);
-        // The late receipts of those are nobody's; a new send has its own. A slow machine may time it out too.
+        // Late receipts for the timed-out sends are ignored, and a new send gets its own receipt.
+        // On a slow machine it may time out too, so retry.
         let deadline = std::time::Instant::now() + LIMIT;
         while let Err(error) = in_time("an end", producer.send_and_wait("y")).await {
             assert!(matches!(error, Error::Timeout { .. }), "{error}");

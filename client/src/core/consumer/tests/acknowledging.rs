@@ -1,4 +1,4 @@
-//! Acknowledgements: grouping, batches, receipts, reconnecting.
+//! Tests of acknowledgments: grouping, batches, receipts and reconnecting.
 
 use vela_proto::{CommandAckResponse, ServerError};
 
@@ -38,7 +38,7 @@ fn grouped_by_time_and_by_number() {
     let mut bench = Bench::new(|c| c.ack_group_max = 3);
     let taken = take_singles(&mut bench, 5);
     bench.ack(&taken[0].id, Some(1));
-    // Without receipts there is nothing to wait for.
+    // Without `ack_receipt`, the call completes immediately.
     assert_eq!(answers(&mut bench), [(1, true)]);
     bench.ack(&taken[1].id, None);
     assert_eq!(bench.consumer.poll_timeout(), Some(100 * MILLI));
@@ -59,7 +59,8 @@ fn what_is_pending_is_not_delivered_again() {
     assert!(bench.take().is_none());
     assert_eq!(bench.audit().returned, 2);
     bench.advance(100 * MILLI);
-    // The broker knows now; if it delivers it again it has a reason.
+    // The acknowledgment has been sent, so a later redelivery is deliberate and is passed to the
+    // application.
     bench.deliver(0, build::single("x"), |_| {}).unwrap();
     assert!(bench.take().is_some());
 }
@@ -113,7 +114,7 @@ fn cumulative_with_and_without_indexes() {
             (4, vec![])
         };
         assert_eq!(bench.acked(), [expected]);
-        // Backwards is nothing.
+        // A cumulative acknowledgment before the previous one is ignored.
         ack(&mut bench, 1);
         assert!(bench.acked().is_empty());
         ack(&mut bench, 4);
@@ -168,12 +169,13 @@ fn unanswered_ones_are_sent_again_after_reconnecting() {
     bench.consumer.detached(bench.now, Detached::ConnectionLost);
     bench.flowed();
     bench.subscribe();
-    // Before the FLOW, so that they are not delivered again.
+    // The ACK is resent before the FLOW, so that the messages are not redelivered.
     assert_eq!(bench.wire.sent[0].r#type, Type::Ack as i32);
     let again = bench.sent(Type::Ack).pop().unwrap().ack.unwrap();
     assert_eq!(again.message_id.len(), 2);
     assert_ne!(again.request_id, first.request_id);
-    // Delivered by the broker before it read the acknowledgement.
+    // The broker delivers the message before it has read the acknowledgment, and the consumer skips
+    // it.
     bench.deliver(0, build::single("x"), |_| {}).unwrap();
     assert!(bench.take().is_none());
     respond(&mut bench, again.request_id.unwrap(), None);

@@ -1,4 +1,4 @@
-//! Entries as producers make them, and damaged ones.
+//! Builds valid and deliberately corrupt entries for the consumer tests.
 
 use bytes::{Bytes, BytesMut};
 use vela_codec::batch::BatchWriter;
@@ -9,11 +9,11 @@ use vela_proto::{CompressionType, MessageMetadata, SingleMessageMetadata};
 /// Ways to damage an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Damage {
-    /// A bit of the payload.
+    /// One bit of the payload is flipped.
     Payload,
     /// The metadata cannot be read, and the checksum is wrong.
     Metadata,
-    /// The metadata cannot be read, under a right checksum.
+    /// The metadata cannot be read, but the checksum is valid.
     MetadataSigned,
     /// The payload does not decompress.
     Compression,
@@ -60,7 +60,8 @@ pub(super) fn batch(count: u32) -> Bytes {
     batch_with(count, |_, _| {})
 }
 
-/// As Apache Pulsar 5 writes it: removed messages are marked, and the metadata lists those that are kept.
+/// Builds a compacted batch as Apache Pulsar 5 writes it: removed messages are marked, and the
+/// metadata lists the indexes that are kept.
 pub(super) fn compacted_batch(count: u32, kept: &[i32]) -> Bytes {
     let mut metadata = metadata();
     metadata.num_messages_in_batch = Some(count as i32);
@@ -90,7 +91,8 @@ pub(super) fn damaged(count: u32, damage: Damage) -> Bytes {
         }
         Damage::Metadata => {
             let mut bytes = BytesMut::from(&batch(count)[..]);
-            // Behind magic, checksum and size: the first tag.
+            // Byte 10 follows the magic number, checksum and size, and is the metadata's first
+            // field tag.
             bytes[10] = 0xff;
             bytes.freeze()
         }

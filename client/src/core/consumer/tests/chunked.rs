@@ -1,10 +1,10 @@
-//! What the application says of messages that came in chunks: every chunk ends with its message, none alone.
+//! Tests that acknowledging or redelivering a chunked message always covers all its chunks.
 
 use super::config::SECOND;
 use super::receiving::{deliver_chunk, redelivered};
 use super::*;
 
-/// Delivers a message in chunks that begin at this entry, and takes it.
+/// Delivers a message as `of` chunks starting at entry `from`, and receives it.
 fn take_chunked(bench: &mut Bench, from: u64, of: i32) -> ReceivedMessage {
     let uuid = format!("u{from}");
     for (entry, index) in (from..).zip(0..of) {
@@ -18,7 +18,7 @@ fn reconnect(bench: &mut Bench) {
     bench.subscribe();
 }
 
-/// Entries of the ACKs that are due by now.
+/// Advances past the acknowledgment group time and returns the acknowledged entry ids.
 fn acked(bench: &mut Bench) -> Vec<u64> {
     bench.advance(100 * MILLI);
     bench.acked().into_iter().map(|(entry, _)| entry).collect()
@@ -32,7 +32,7 @@ fn a_copy_ends_as_a_whole_though_the_acknowledgement_of_the_other_was_lost() {
     let second = take_chunked(&mut bench, 0, 3);
     bench.ack(&first.id, None);
     assert_eq!(acked(&mut bench), [0, 1, 2]);
-    // That ACK was lost with the connection.
+    // The first ACK is lost with the connection.
     reconnect(&mut bench);
     bench.ack(&second.id, None);
     assert_eq!(acked(&mut bench), [0, 1, 2]);
@@ -40,7 +40,8 @@ fn a_copy_ends_as_a_whole_though_the_acknowledgement_of_the_other_was_lost() {
 
 #[test]
 fn a_copy_is_acknowledged_as_a_whole_however_the_first_ended() {
-    // Cumulatively, and lost with the connection.
+    // Case 1: the first copy is acknowledged cumulatively, and that ACK is lost with the
+    // connection.
     let mut bench = Bench::new(|c| c.subscription_type = SubscriptionType::Exclusive);
     let first = take_chunked(&mut bench, 0, 3);
     let (now, wire) = (bench.now, &mut bench.wire);
@@ -52,7 +53,7 @@ fn a_copy_is_acknowledged_as_a_whole_however_the_first_ended() {
     bench.ack(&first.id, None);
     assert_eq!(acked(&mut bench), [0, 1, 2]);
 
-    // Before the subscription was moved back.
+    // Case 2: the first copy is acknowledged before a seek moves the subscription back.
     let mut bench = Bench::new(|_| {});
     let first = take_chunked(&mut bench, 0, 3);
     let second = take_chunked(&mut bench, 3, 2);
@@ -87,13 +88,13 @@ fn an_id_of_unknown_chunks_acknowledges_all_of_them_when_they_come() {
         };
         bench.ack(&id, Some(1));
         assert_eq!(acked(&mut bench), [0; 0]);
-        // That it is acknowledged cannot be said yet.
+        // With `ack_receipt` the call fails, because the acknowledgment cannot be confirmed yet.
         let answers = bench.events();
         assert!(matches!(
             answers[..],
             [ConsumerEvent::Answer { call: 1, ref result }] if result.is_err() == receipts
         ));
-        // Whatever becomes of the connection.
+        // The deferred acknowledgment survives a reconnect.
         reconnect(&mut bench);
         for entry in 0..3 {
             deliver_chunk(&mut bench, entry, "u", entry as i32, 3);
@@ -101,7 +102,8 @@ fn an_id_of_unknown_chunks_acknowledges_all_of_them_when_they_come() {
         assert!(bench.take().is_none());
         assert_eq!(acked(&mut bench), [0, 1, 2]);
         assert_eq!((bench.audit().held, bench.consumer.stats().skipped), (0, 1));
-        // Once: what comes after that, comes because it is wanted.
+        // The deferred acknowledgment applies only once. A later redelivery is passed to the
+        // application.
         if !receipts {
             take_chunked(&mut bench, 0, 3);
         }
@@ -118,14 +120,15 @@ fn a_nack_takes_an_acknowledgement_back_that_was_not_sent() {
     bench.ack(&id, None);
     bench.consumer.negative_acknowledge(bench.now, &id, 0);
     bench.advance(SECOND);
-    // The last chunk alone would complete nothing.
+    // No redelivery is requested, because the last chunk alone could not complete the message.
     assert_eq!(redelivered(&mut bench), [0; 0]);
     assert_eq!(take_chunked(&mut bench, 0, 3).id, id);
 }
 
 #[test]
 fn what_is_left_of_an_acknowledged_message_ends_too() {
-    // The broker read the acknowledgement between two chunks that it sent again; or only a part of it, as it went out in several commands.
+    // Simulates a broker that applied the acknowledgment between two redelivered chunks, or
+    // received only one of several ACK commands.
     for kind in [SubscriptionType::Shared, SubscriptionType::Exclusive] {
         let mut bench = Bench::new(|c| c.subscription_type = kind);
         let message = take_chunked(&mut bench, 0, 4);
@@ -163,7 +166,8 @@ fn acknowledge_through(bench: &mut Bench, id: &MessageId) {
     bench.consumer.acknowledge_cumulative(now, id, None, wire);
 }
 
-/// Acknowledgements since the last call: cumulative ones with a minus. Entry 0 is never acknowledged so here.
+/// Returns the entries acknowledged since the last call, negated for cumulative acknowledgments.
+/// The tests never acknowledge entry 0 cumulatively.
 fn acked_how(bench: &mut Bench) -> Vec<i64> {
     bench.advance(100 * MILLI);
     let acks = bench.sent(Type::Ack).into_iter().filter_map(|c| c.ack);
@@ -181,7 +185,7 @@ fn a_cumulative_acknowledgement_leaves_out_what_ends_behind_it() {
     for lost in [false, true] {
         let mut bench = Bench::new(|c| c.subscription_type = SubscriptionType::Exclusive);
         bench.deliver(1, build::single("x"), |_| {}).unwrap();
-        // Of three producers.
+        // Interleaved chunks from three producers.
         deliver_chunk(&mut bench, 2, "b", 0, 3);
         deliver_chunk(&mut bench, 3, "a", 0, 2);
         deliver_chunk(&mut bench, 4, "b", 1, 3);
@@ -190,14 +194,16 @@ fn a_cumulative_acknowledgement_leaves_out_what_ends_behind_it() {
         bench.deliver(7, build::batch(4), |_| {}).unwrap();
         let taken = bench.take_all();
         assert_eq!(taken.len(), 6);
-        // Up to "a", of which all came, but "b" and "c" go on behind it.
+        // Acknowledge up to "a", which is complete. "b" and "c" start before its last chunk and end
+        // after it.
         acknowledge_through(&mut bench, &taken[1].id);
         assert_eq!(acked_how(&mut bench), [-1, 3, 6]);
         acknowledge_through(&mut bench, &taken[3].id);
         assert_eq!(acked_how(&mut bench), [6, 7]);
         if lost {
             reconnect(&mut bench);
-            // Known though they have to come again.
+            // The chunks of the incomplete messages are still excluded, although they must be
+            // redelivered.
             acknowledge_through(&mut bench, &taken[4].id);
             assert_eq!(acked_how(&mut bench), [-1, 3, 6, 7]);
             deliver_chunk(&mut bench, 2, "b", 0, 3);
@@ -207,7 +213,7 @@ fn a_cumulative_acknowledgement_leaves_out_what_ends_behind_it() {
         deliver_chunk(&mut bench, 8, "b", 2, 3);
         let message = bench.take().unwrap();
         assert_eq!(message.id.first_chunk, Some((1, 2)));
-        // "c" is the only one that goes on.
+        // Now only "c" extends past the acknowledged position.
         acknowledge_through(&mut bench, &message.id);
         assert_eq!(acked_how(&mut bench), [-4, 7, 8]);
         deliver_chunk(&mut bench, 9, "c", 1, 2);
@@ -229,7 +235,7 @@ fn a_reader_begins_again_where_the_first_unread_message_does() {
     deliver_chunk(&mut bench, 3, "c", 0, 2);
     deliver_chunk(&mut bench, 4, "a", 1, 2);
     deliver_chunk(&mut bench, 5, "b", 1, 2);
-    // "b" is whole and was not read, "c" is not whole.
+    // "b" is complete but has not been received by the application, and "c" is incomplete.
     let message = bench.take().unwrap();
     assert_eq!(message.id.entry, 4);
     acknowledge_through(&mut bench, &message.id);
@@ -260,7 +266,7 @@ fn a_begun_message_that_does_not_come_again_is_forgotten_in_time() {
     bench.consumer.detached(bench.now, Detached::ConnectionLost);
     assert_eq!(bench.consumer.poll_timeout(), Some(60 * SECOND));
     bench.advance(60 * SECOND);
-    // Nobody is woken for it again, connection or not.
+    // The expired message leaves no timer behind, even without a connection.
     assert_eq!(
         (
             bench.consumer.poll_timeout(),
@@ -276,7 +282,7 @@ fn a_begun_message_that_does_not_come_again_is_forgotten_in_time() {
 #[test]
 fn a_cumulative_acknowledgement_leaves_out_nothing_of_its_own_message() {
     let mut bench = Bench::new(|c| c.subscription_type = SubscriptionType::Exclusive);
-    // The id is from another process; the message is on its way here.
+    // The id comes from another process, and this consumer is still reassembling the message.
     deliver_chunk(&mut bench, 1, "a", 0, 3);
     deliver_chunk(&mut bench, 2, "a", 1, 3);
     let id = MessageId {
@@ -340,7 +346,7 @@ fn chunks_left_out_of_an_earlier_ledger() {
         });
         named.collect::<Vec<_>>()
     };
-    // Into a batch that has to wait.
+    // Acknowledge cumulatively into a batch that still has unacknowledged messages.
     let id = MessageId {
         batch_index: 0,
         batch_size: 2,
@@ -351,7 +357,8 @@ fn chunks_left_out_of_an_earlier_ledger() {
     let left_out = [at(1, 5), at(2, 2)];
     let sent = through(id, Some(at(2, 3)), &left_out);
     assert_eq!(sent, [(0, 2, 0), (0, 2, 1), (0, 2, 3)]);
-    // The first of them ended, and the other did not.
+    // The message of the first excluded chunk is now acknowledged, and the other is still
+    // outstanding.
     let id = MessageId::entry(2, 4);
     let sent = through(id, Some(at(2, 4)), &left_out[1..]);
     assert_eq!(sent, [(1, 2, 1), (0, 2, 3), (0, 2, 4)]);

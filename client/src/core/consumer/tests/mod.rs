@@ -1,4 +1,5 @@
-//! Tests of the consumer: by hand here, against a model of a broker in [`model`].
+//! Tests of the consumer's state machine. [`model`] tests it against a model broker, and the other
+//! modules use scripted cases.
 
 #![allow(
     clippy::unwrap_used,
@@ -23,7 +24,7 @@ use super::config::MILLI;
 use super::*;
 use crate::StartPosition;
 
-/// Keeps what was sent.
+/// A `Wire` that records the commands sent.
 #[derive(Debug, Default)]
 pub(super) struct TestWire {
     next: u64,
@@ -48,7 +49,7 @@ pub(super) fn success() -> BaseCommand {
     }
 }
 
-/// A consumer with its connection.
+/// A test fixture with a consumer and its recording connection.
 pub(super) struct Bench {
     pub(super) consumer: Consumer,
     pub(super) wire: TestWire,
@@ -56,7 +57,7 @@ pub(super) struct Bench {
 }
 
 impl Bench {
-    /// Subscribed, with what that sent taken away.
+    /// Creates a subscribed consumer and discards the commands that subscribing sent.
     pub(super) fn new(change: impl FnOnce(&mut ConsumerConfig)) -> Self {
         let mut config = ConsumerConfig::new("persistent://public/default/t", "s");
         config.subscription_type = SubscriptionType::Shared;
@@ -83,7 +84,7 @@ impl Bench {
         assert!(consumer.handle_answer(self.now, request_id, result, &mut self.wire));
     }
 
-    /// Takes the commands of a kind away.
+    /// Removes and returns the sent commands of one type.
     pub(super) fn sent(&mut self, kind: Type) -> Vec<BaseCommand> {
         let (found, rest) = std::mem::take(&mut self.wire.sent)
             .into_iter()
@@ -92,7 +93,7 @@ impl Bench {
         found
     }
 
-    /// Sum of the FLOWs since the last call.
+    /// Returns the total permits of the FLOWs sent since the last call.
     pub(super) fn flowed(&mut self) -> u64 {
         let flows = self.sent(Type::Flow);
         flows
@@ -155,7 +156,7 @@ impl Bench {
         self.consumer.audit().unwrap()
     }
 
-    /// Ids and ack sets of the ACKs since the last call.
+    /// Returns the entry ids and ack sets of the ACKs sent since the last call.
     pub(super) fn acked(&mut self) -> Vec<(u64, Vec<i64>)> {
         let acks = self.sent(Type::Ack);
         acks.into_iter()

@@ -1,6 +1,7 @@
-//! A broker in small, and what must hold whatever happens.
+//! Property tests of the consumer against a model broker.
 //!
-//! Commands travel in two queues that move only when told, so everything that can cross does. A lost connection empties both.
+//! Commands travel in two queues that advance only on explicit steps, so every interleaving can
+//! occur. A lost connection empties both queues.
 
 mod broker;
 mod cases;
@@ -14,11 +15,11 @@ use super::*;
 use broker::{Broker, Kind, Stored, ToClient};
 use cases::{Step, case};
 
-/// What the application knows of a message.
+/// The application's view of one message.
 #[derive(Debug, Default)]
 struct Known {
     taken: u32,
-    /// Acknowledged and told so, since the last seek.
+    /// Whether an acknowledgment of the message was confirmed since the last seek.
     confirmed: bool,
     ended: bool,
 }
@@ -32,7 +33,7 @@ struct World {
     sent: BTreeMap<u64, u32>,
     calls: BTreeMap<Call, Vec<MessageId>>,
     next_call: Call,
-    /// Entry from which everything must have arrived in the end.
+    /// The first entry that must have been delivered by the end of the test.
     from: u64,
     seeks: usize,
     fail_dead_letters: bool,
@@ -42,7 +43,7 @@ impl World {
     fn new(config: ConsumerConfig, entries: Vec<Kind>, message_permits: bool) -> Self {
         let mut bench = Bench::new(|old| *old = config.clone());
         bench.wire.sent.clear();
-        // Begin anew, with the model on the other side.
+        // Replace the fixture's consumer with a new one that talks to the model broker.
         bench.consumer = Consumer::new(7, config.clone());
         let mut world = Self {
             broker: Broker {
@@ -80,7 +81,7 @@ impl World {
         self.settle();
     }
 
-    /// Moves what the consumer sent to the network, and looks at what it says.
+    /// Moves the consumer's output to the network queue, and processes its events.
     fn settle(&mut self) {
         self.to_broker.extend(self.bench.wire.sent.drain(..));
         self.bench.audit();
@@ -173,7 +174,7 @@ impl World {
             message.id
         );
         if reader {
-            // As a reader does, which keeps its place by itself.
+            // A reader does not acknowledge, because it tracks its own position.
             known.ended = true;
             let again = known.taken > 1 && seeks == 0;
             assert!(!again, "{} was read twice", message.id);
@@ -233,7 +234,8 @@ impl World {
                 }
                 let id = self.hand[usize::from(index) % self.hand.len()].id;
                 let through = (id.entry, id.batch_index);
-                // All before it were taken, or are acknowledged with it unseen, as the application wants.
+                // The cumulative acknowledgment covers all earlier messages, whether or not the
+                // application has received them.
                 self.hand
                     .retain(|m| (m.id.entry, m.id.batch_index) > through);
                 self.from = self.from.max(id.entry + 1);
@@ -241,7 +243,8 @@ impl World {
                 bench
                     .consumer
                     .acknowledge_cumulative(bench.now, &id, None, &mut bench.wire);
-                // The rest of its own batch stays to be checked by what is in hand or comes.
+                // The remaining messages of the same batch are checked when they are held or
+                // delivered.
                 self.settle();
             }
             Step::Nack(index) => {
@@ -271,7 +274,8 @@ impl World {
                 }
             }
             Step::Seek(to) => {
-                // Not into the middle of a chunked message: that one would rightly not come.
+                // Do not seek into the middle of a chunked message, which could then never be
+                // delivered.
                 let kinds: Vec<_> = self.broker.entries.iter().map(|e| e.kind).collect();
                 let mut entry = usize::from(to) % kinds.len();
                 let begun = |entry: usize, number: u32| {
@@ -315,7 +319,7 @@ impl World {
         let (now, call, bench) = (self.bench.now, self.next_call, &mut self.bench);
         bench.consumer.seek(now, target, call, &mut bench.wire);
         self.settle();
-        // Answered or not, nothing acknowledged before counts any more.
+        // A seek invalidates all earlier acknowledgments, whether or not they were confirmed.
         self.calls.clear();
         self.known.clear();
         self.sent.clear();
@@ -323,7 +327,7 @@ impl World {
         self.seeks += 1;
     }
 
-    /// Lets everything happen that can, until nothing does.
+    /// Runs the broker, the network and the application until no further progress is possible.
     fn drain(&mut self) {
         self.run(Step::Resume);
         for _ in 0..200 {
@@ -341,7 +345,7 @@ impl World {
                 while self.take() {
                     moved = true;
                 }
-                // A take that found nothing may have asked for more.
+                // Receiving from an empty queue may have sent a FLOW.
                 moved |= !self.to_broker.is_empty();
                 while !self.hand.is_empty() {
                     self.ack(0);
@@ -359,16 +363,17 @@ impl World {
         assert!(self.calls.is_empty(), "unanswered: {:?}", self.calls);
         assert_eq!(audit.received, self.broker.charged, "charged");
         assert_eq!(audit.granted, self.broker.granted, "granted");
-        // What the broker has, and what will come with the next FLOW, is the window again.
+        // The broker's permits plus the permits of the next FLOW must equal the receiver queue
+        // size.
         assert_eq!(self.broker.balance + audit.pending as i64, window as i64);
         for (entry, stored) in self.broker.entries.iter().enumerate() {
-            // What a reader passed by is not kept for it anyway.
+            // Only a durable subscription must have acknowledged every entry.
             let left = self.broker.config.durable && !stored.left.is_empty();
             assert!(!left, "entry {entry} is left: {stored:?}");
             let indexes = match stored.kind {
                 Kind::Single => vec![-1],
                 Kind::Batch(size) => (0..size as i32).collect(),
-                // All but the last, which is cut.
+                // All messages but the last, which is truncated.
                 Kind::Bad(size, Damage::Batch) => (0..size as i32 - 1).collect(),
                 Kind::Chunk(_, index, of) if index + 1 == of => vec![-1],
                 Kind::Bad(..) | Kind::Chunk(..) => vec![],
@@ -386,8 +391,9 @@ impl World {
     }
 }
 
-/// Found by the test below: of the acknowledgement of a message whose chunks lie behind one that was left out, one chunk is lost with the
-/// connection and the other is sent again. What is left can never be whole.
+/// Regression case from the property test below. A message's chunks follow an excluded chunk, so
+/// they are acknowledged individually. One of these acknowledgments is lost with the connection and
+/// the other is resent, so the remaining chunk can never be reassembled.
 #[test]
 fn what_is_left_of_an_acknowledged_message_ends_in_time() {
     let mut config = ConsumerConfig::new("t", "s");
@@ -428,8 +434,9 @@ fn what_is_left_of_an_acknowledged_message_ends_in_time() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// All permits return, nothing is lost, nothing comes twice without the broker having sent it twice, nothing comes again after
-    /// its acknowledgement was answered.
+    /// Checks that all permits are returned, no message is lost, no message is duplicated unless
+    /// the broker sent it twice, and no message is delivered after its acknowledgment was
+    /// confirmed.
     #[test]
     fn whatever_happens((config, message_permits, entries, steps) in case()) {
         let mut world = World::new(config, entries, message_permits);

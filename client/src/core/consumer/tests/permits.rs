@@ -1,4 +1,4 @@
-//! Every way a permit can end.
+//! Tests that every permit is returned to the broker, whatever happens to its message.
 
 use vela_proto::command_ack::ValidationError;
 use vela_proto::{CompressionType, EncryptionKeys};
@@ -6,7 +6,7 @@ use vela_proto::{CompressionType, EncryptionKeys};
 use super::build::{self, Damage};
 use super::*;
 
-/// Granted at the broker less what it charged, when nothing is held and everything was sent.
+/// Asserts that the consumer used `charged` permits and has returned all of them.
 fn assert_all_back(bench: &mut Bench, charged: u64) {
     let audit = bench.audit();
     assert_eq!(audit.received, charged);
@@ -76,7 +76,7 @@ fn damage_returns_all_and_is_told() {
 #[test]
 fn without_message_permits_the_best_number_known_comes_back() {
     for (damage, charged) in [
-        // The metadata can still be read, and its number can be right.
+        // The metadata is still readable, and its message count is plausible.
         (Damage::Payload, 100),
         (Damage::Compression, 100),
         (Damage::Metadata, 1),
@@ -224,7 +224,7 @@ fn an_old_incarnation_is_owed_nothing() {
     bench.consumer.detached(0, Detached::ClosedByBroker);
     bench.flowed();
     assert!(bench.take().is_none());
-    // Late, on the same connection.
+    // A late delivery arrives on the same connection.
     bench.deliver(1, build::batch(60), |_| {}).unwrap();
     assert_eq!(bench.flowed(), 0);
     bench.subscribe();
@@ -254,7 +254,8 @@ fn a_queue_of_none_asks_for_one_at_a_time() {
     assert_eq!(bench.flowed(), 1);
     assert!(bench.take().is_none());
     assert_eq!(bench.flowed(), 0);
-    // What is damaged is replaced, since it is still wanted.
+    // The permits of a corrupt entry are granted again, because the application is still waiting
+    // for a message.
     bench
         .deliver(0, build::damaged(10, Damage::Payload), |_| {})
         .unwrap();
@@ -283,7 +284,8 @@ fn dead_letters_hold_no_permits() {
     let ids: Vec<_> = messages.iter().map(|message| message.id).collect();
     assert_eq!(ids.len(), 3);
     assert_eq!(&messages[2].payload[..], b"m2");
-    // It comes again before it is stored: neither delivered nor given up twice.
+    // The batch is redelivered before its dead letters are stored. It must be neither delivered nor
+    // dead-lettered again.
     bench
         .deliver(0, build::batch(3), |c| c.redelivery_count = Some(3))
         .unwrap();

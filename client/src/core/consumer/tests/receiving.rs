@@ -1,4 +1,5 @@
-//! What is delivered and what is not: chunks, redelivery, dead letters, positions.
+//! Tests of which messages reach the application: chunks, redelivery, dead letters and start
+//! positions.
 
 use super::build;
 use super::config::SECOND;
@@ -28,7 +29,7 @@ fn chunks_become_one_message_and_are_acknowledged_together() {
         assert!(bench.take().is_none());
         deliver_chunk(&mut bench, index, "u", index as i32, 5);
     }
-    // All but the last returned theirs.
+    // Every chunk but the last has returned its permit.
     assert_eq!(bench.flowed(), 4);
     let message = bench.take().unwrap();
     assert_eq!(bench.flowed(), 1);
@@ -50,7 +51,7 @@ fn discarded_chunks_return_their_permits_and_are_asked_for_again() {
     for (entry, uuid) in [(0, "a"), (1, "b"), (2, "c")] {
         deliver_chunk(&mut bench, entry, uuid, 0, 2);
     }
-    // "a" was given up; its last chunk has nothing to complete.
+    // "a" was abandoned, so its last chunk completes no message.
     deliver_chunk(&mut bench, 3, "a", 1, 2);
     deliver_chunk(&mut bench, 4, "b", 1, 2);
     deliver_chunk(&mut bench, 5, "c", 1, 2);
@@ -85,12 +86,12 @@ fn chunks_out_of_order_or_twice() {
     let mut bench = Bench::new(|_| {});
     deliver_chunk(&mut bench, 0, "a", 0, 3);
     deliver_chunk(&mut bench, 1, "a", 1, 3);
-    // The producer sent the beginning again.
+    // The producer resent the first chunks.
     deliver_chunk(&mut bench, 2, "a", 0, 3);
     deliver_chunk(&mut bench, 3, "a", 1, 3);
     deliver_chunk(&mut bench, 4, "a", 2, 3);
     assert_eq!(bench.take_all().len(), 1);
-    // 0, 1, 3 of another.
+    // Chunks 0, 1 and 3 of another message arrive, and chunk 2 is missing.
     deliver_chunk(&mut bench, 5, "b", 0, 4);
     deliver_chunk(&mut bench, 6, "b", 1, 4);
     deliver_chunk(&mut bench, 7, "b", 3, 4);
@@ -163,7 +164,7 @@ fn a_nack_in_a_batch_brings_back_nothing_acknowledged() {
         assert_eq!(redelivered(&mut bench), [0]);
         let acked = bench.acked();
         assert_eq!(acked.is_empty(), !index_ack);
-        // What was in the queue comes again with it, once.
+        // The batch's queued messages are dropped, so that the redelivery does not duplicate them.
         assert_eq!(bench.consumer.queued(), 0);
         bench
             .deliver(0, build::batch(10), |c| {
@@ -207,7 +208,7 @@ fn redelivery_of_all_raises_the_epoch_on_exclusive() {
     let sent = sent[0].redeliver_unacknowledged_messages.as_ref().unwrap();
     assert_eq!(sent.consumer_epoch, Some(1));
     assert!(bench.take().is_none());
-    // Still under way.
+    // A message of the previous epoch was still in flight, and is dropped.
     bench
         .deliver(3, build::single("x"), |c| c.consumer_epoch = Some(0))
         .unwrap();
@@ -217,7 +218,8 @@ fn redelivery_of_all_raises_the_epoch_on_exclusive() {
         .unwrap();
     assert!(bench.take().is_some());
     assert_eq!(bench.audit().returned, 5);
-    // A nack there means the same.
+    // On this subscription type, a negative acknowledgment also redelivers all unacknowledged
+    // messages.
     bench.deliver(1, build::single("x"), |_| {}).unwrap();
     let message = bench.take().unwrap();
     bench
@@ -241,7 +243,8 @@ fn the_last_delivery_is_given_up_when_nacked() {
     bench.ack(&taken[0].id, None);
     bench.consumer.negative_acknowledge(0, &taken[1].id, 2);
     bench.advance(60 * SECOND);
-    // Only that one, and nothing is asked for again: its neighbours are with the application.
+    // Only that message is dead-lettered. No redelivery is requested, because the application still
+    // holds the rest of the batch.
     assert!(redelivered(&mut bench).is_empty());
     let events = bench.events();
     let [ConsumerEvent::DeadLetters(messages)] = &events[..] else {
@@ -249,7 +252,7 @@ fn the_last_delivery_is_given_up_when_nacked() {
     };
     assert_eq!(messages.len(), 1);
     assert_eq!(messages[0].id, taken[1].id);
-    // It could not be stored.
+    // Publishing to the dead-letter topic failed, so the entry is redelivered.
     bench
         .consumer
         .dead_letters_failed(&[taken[1].id], &mut bench.wire);

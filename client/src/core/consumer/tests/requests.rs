@@ -1,4 +1,4 @@
-//! Seek, last message id, unsubscribe, close, and what becomes of them when the connection breaks.
+//! Tests of seek, last message id, unsubscribe and close, including across a lost connection.
 
 use vela_proto::{CommandGetLastMessageIdResponse, ServerError};
 
@@ -41,7 +41,7 @@ fn a_seek_drops_what_came_before_it() {
     bench.take().unwrap();
     let request = seek(&mut bench, EARLIEST, 1);
     assert!(bench.take().is_none());
-    // Under way before the broker read the SEEK.
+    // This message was in flight before the broker read the SEEK, and is dropped.
     bench.deliver(3, build::single("x"), |_| {}).unwrap();
     assert!(bench.take().is_none());
     assert_eq!(bench.audit().returned, 4);

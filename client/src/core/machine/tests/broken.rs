@@ -1,4 +1,4 @@
-//! A broker that breaks the rules in one way: what the client does about it.
+//! Tests of the client's reaction to individual protocol violations by a broker.
 
 use vela_codec::entry;
 use vela_proto::{MessageIdData, MessageMetadata};
@@ -8,7 +8,7 @@ use super::super::super::connection::MAX_UNSENT_COMMANDS;
 use super::super::super::consumer::ConsumerConfig;
 use super::*;
 
-/// A consumer with a connection on which the broker has opened it.
+/// Opens a consumer, and returns it with the connection on which it is subscribed.
 fn consumer(bench: &mut Bench, change: impl FnOnce(&mut ConsumerConfig)) -> (ConsumerKey, ConnKey) {
     let mut config = ConsumerConfig::new(TOPIC, "s");
     change(&mut config);
@@ -119,7 +119,7 @@ fn sent_in_circles_it_does_not_run() {
         ..base(Type::CloseProducer)
     };
     bench.say(conn, close.clone());
-    // The first time at once, without asking where.
+    // The first reassignment is followed immediately, without a lookup.
     bench.accept(conn);
     bench.say(conn, close);
     bench.silent();
@@ -151,7 +151,7 @@ fn an_answer_from_before_it_was_sent_away_is_nobodys() {
     bench.accept(other);
     assert!(matches!(bench.event(), Event::ProducerOpened { .. }));
     bench.produce(conn, &before, |_| {});
-    // Nor does it run out of time.
+    // The producer must also survive the 30 s operation timeout.
     bench.pass(31_000);
     bench.send(key, "x", 1);
     bench.look();

@@ -1,4 +1,4 @@
-//! Handshakes, signs of life, and what becomes of everybody when a connection goes.
+//! Tests of handshakes, keep-alive and lost connections.
 
 use super::super::super::AuthData;
 use super::*;
@@ -32,7 +32,8 @@ fn says_what_pulsars_clients_say_and_honours_the_answer() {
             1
         )
     );
-    // With its metadata it is too large; that is found when it is encoded.
+    // This payload fits, but exceeds the limit together with its metadata, which is detected during
+    // encoding.
     bench.send(key, &"x".repeat(90), 2);
     let (sends, result) = bench.ends();
     assert_eq!(sends, [2]);
@@ -168,7 +169,7 @@ fn a_socket_that_does_not_come_is_waited_for_ten_seconds() {
     };
     bench.pass(10_000);
     assert!(matches!(bench.event(), Event::Disconnect { conn: gone, .. } if gone == conn));
-    // Another attempt, and another, until the time for opening is over.
+    // The client keeps retrying until the operation timeout expires.
     let mut attempts = 0;
     let error = loop {
         match bench.events.pop_front() {
@@ -223,7 +224,7 @@ fn what_breaks_the_protocol_ends_the_connection() {
         Bytes::from_static(&[0, 0, 0, 9, 0, 0, 0, 5, 1, 2, 3, 4, 5]),
     );
     assert!(matches!(bench.event(), Event::Disconnect { .. }));
-    // Whatever comes after is nobody's.
+    // Frames that arrive after the disconnect are ignored.
     bench.receipt(conn, key, 0, 1);
     bench.silent();
     bench.pass(100);

@@ -1,7 +1,8 @@
-//! The machine against a broker that answers at random: valid answers, valid ones with wrong numbers, and damaged bytes.
+//! Fuzzes the client's state machine with a broker that sends valid responses, responses with wrong
+//! values, and corrupt bytes.
 //!
-//! Whatever it says, nothing panics, every send has exactly one end, the account of permits holds, what is held is bounded, and no step
-//! asks to be called again at once for ever.
+//! For any input, nothing may panic, every send must complete exactly once, the permit accounting
+//! must balance, memory must stay bounded, and the state machine must not spin on immediate timers.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,7 @@ const URLS: [&str; 6] = [
     "pulsar://:0/\u{0}",
 ];
 
-/// Numbers that somebody might not have thought of.
+/// Boundary values that are likely to expose bugs.
 const ODD: [u64; 12] = [
     0,
     1,
@@ -96,7 +97,7 @@ impl World {
         from.get(at as usize).copied()
     }
 
-    /// `fine`, or something else.
+    /// Returns the correct value `fine` most of the time, and otherwise a wrong value.
     fn number(&mut self, fine: u64) -> u64 {
         match self.rng.below(8) {
             0 => self.pick(&ODD).unwrap(),
@@ -151,7 +152,7 @@ impl World {
         config.ack_timeout = if self.one_in(2) { 0 } else { 50 * MILLIS };
         config.max_pending_chunked_messages = 2;
         config.max_tracked_batches = 8;
-        // What a bomb may take up; the real limit would make the test slow, not different.
+        // The limit for decompression bombs. The default would only make the test slower.
         config.max_uncompressed_size = 1 << 16;
         if config.subscription_type.is_shared() && self.one_in(2) {
             config.dead_letter = Some(DeadLetterPolicy::new(1));
@@ -160,7 +161,7 @@ impl World {
         self.consumers.push(key);
     }
 
-    /// What the application does.
+    /// Performs a random application action.
     fn act(&mut self) {
         let now = self.now;
         let producer = self.pick(&self.producers.clone());
@@ -236,7 +237,7 @@ impl World {
         }
     }
 
-    /// Events, and answers to what was said.
+    /// Processes the state machine's events and responds to its commands.
     fn serve(&mut self) {
         let mut heard = Vec::new();
         for _ in 0..100_000 {
@@ -407,7 +408,7 @@ impl World {
                     });
             }
             _ => {
-                // Whatever it was: it may be refused.
+                // Any other request may be rejected with an error.
                 let request = command
                     .close_producer
                     .as_ref()
@@ -447,7 +448,7 @@ impl World {
         self.say(conn, out);
     }
 
-    /// Sends bytes as they are, twice, cut, damaged, or on another connection.
+    /// Delivers bytes unchanged, duplicated, truncated, corrupted, or on the wrong connection.
     fn say(&mut self, conn: ConnKey, mut bytes: BytesMut) {
         let mut to = conn;
         match self.rng.below(24) {
@@ -482,7 +483,7 @@ impl World {
         }
     }
 
-    /// A MESSAGE, with anything in it.
+    /// Delivers a MESSAGE with random content.
     fn deliver(&mut self) {
         let Some(consumer) = self.pick(&self.consumers.clone()) else {
             return;
@@ -558,7 +559,7 @@ impl World {
         self.say(conn, out);
     }
 
-    /// What a broker says without being asked.
+    /// Sends a random unsolicited command.
     fn disturb(&mut self) {
         let Some(conn) = self.pick(&self.conns.clone()) else {
             return;
@@ -576,7 +577,8 @@ impl World {
             7 => base(Type::WatchTopicUpdate),
             _ => base(Type::Connected),
         };
-        // All of them: what does not belong to the type is to be overlooked.
+        // Set all command bodies. The client must ignore the bodies that do not match the command's
+        // type.
         let id = self.number(1_000);
         command.close_producer = Some(proto::CommandCloseProducer {
             producer_id: self.number(producer),

@@ -1,4 +1,4 @@
-//! From a topic to the broker that serves it, and again when it moves.
+//! Tests of topic lookup, redirects, and reconnecting when a topic moves.
 
 use super::*;
 use proto::command_lookup_topic_response::LookupType;
@@ -224,7 +224,7 @@ fn waiting_for_its_turn_has_no_time_limit() {
     bench.produce(conn, &producer, |success| {
         success.producer_ready = Some(false)
     });
-    // An hour, with signs of life.
+    // Let about an hour pass while keeping the connection alive.
     for _ in 0..200 {
         bench.pass(20_000);
         bench.say(
@@ -253,7 +253,7 @@ fn an_established_producer_is_tried_again_for_ever() {
     let (key, conn) = bench.producer(plain());
     bench.machine.connection_lost(0, conn, "cut");
     let mut attempts = 0;
-    // A day: the waits double up to a minute.
+    // Over a whole day, the retry delay doubles up to a maximum of one minute.
     while bench.now < 86_400_000 * MILLIS {
         bench.pass(1_000);
         while let Some(event) = bench.events.pop_front() {

@@ -1,4 +1,4 @@
-//! The machine against a broker that says what the test wants.
+//! Tests of the client's state machine against a scripted broker.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -34,12 +34,12 @@ use crate::message::OutgoingMessage;
 const URL: &str = "pulsar://service:6650";
 const TOPIC: &str = "persistent://public/default/t";
 
-/// A machine, and the other end of its connections.
+/// A test fixture with the client's state machine and the broker's end of its connections.
 struct Bench {
     machine: Machine<u64>,
     now: Nanos,
     decoders: BTreeMap<ConnKey, FrameDecoder>,
-    /// What the machine said and the test has not looked at.
+    /// The commands that the client has sent and the test has not yet consumed.
     said: VecDeque<(ConnKey, BaseCommand, Bytes)>,
     events: VecDeque<Event<u64>>,
     max_message_size: i32,
@@ -92,7 +92,7 @@ impl Bench {
         }
     }
 
-    /// The next event.
+    /// Returns the state machine's next event.
     fn event(&mut self) -> Event<u64> {
         self.look();
         self.events.pop_front().expect("an event")
@@ -104,7 +104,7 @@ impl Bench {
         assert!(self.said.is_empty(), "{:?}", self.said);
     }
 
-    /// The machine wants a connection to `url`, and gets it.
+    /// Expects a connection request for `url`, and completes the handshake.
     fn connect(&mut self, url: &str) -> ConnKey {
         let (conn, hello) = self.greet(url);
         assert_eq!(hello.proxy_to_broker_url, None);
@@ -140,7 +140,7 @@ impl Bench {
         );
     }
 
-    /// The next command, which must be of this kind.
+    /// Returns the client's next command, and asserts its connection and type.
     fn hear(&mut self, conn: ConnKey, kind: Type) -> (BaseCommand, Bytes) {
         self.look();
         let (on, command, rest) = self.said.pop_front().expect("a command");
@@ -164,7 +164,7 @@ impl Bench {
         self.look();
     }
 
-    /// A LOOKUP comes, and is answered: the broker at `url` serves it.
+    /// Expects a LOOKUP, and responds that the broker at `url` serves the topic.
     fn locate(&mut self, conn: ConnKey, url: &str) {
         let lookup = self.hear(conn, Type::Lookup).0.lookup_topic.unwrap();
         self.located(conn, &lookup, url, |_| {});
@@ -195,7 +195,7 @@ impl Bench {
         );
     }
 
-    /// A PRODUCER comes, and is answered.
+    /// Expects a PRODUCER, and responds with success.
     fn accept(&mut self, conn: ConnKey) -> proto::CommandProducer {
         let producer = self.hear(conn, Type::Producer).0.producer.unwrap();
         self.produce(conn, &producer, |_| {});
@@ -254,7 +254,7 @@ impl Bench {
         );
     }
 
-    /// A producer that is open, and its connection.
+    /// Opens a producer, and returns it with its connection.
     fn producer(&mut self, config: ProducerConfig) -> (ProducerKey, ConnKey) {
         let key = self.machine.open_producer(self.now, config).unwrap();
         let conn = self.connect(URL);
@@ -292,13 +292,13 @@ impl Bench {
         self.machine.handle_bytes(self.now, conn, out.freeze());
     }
 
-    /// The next SEND: its sequence id, and the entry.
+    /// Expects a SEND, and returns the command and its entry.
     fn sent(&mut self, conn: ConnKey) -> (proto::CommandSend, Bytes) {
         let (command, rest) = self.hear(conn, Type::Send);
         (command.send.unwrap(), rest)
     }
 
-    /// The next event, which is the end of these sends.
+    /// Expects an `Event::Sends`, and returns its tickets and the entry id or error.
     fn ends(&mut self) -> (Vec<u64>, Result<u64, Error>) {
         match self.event() {
             Event::Sends(done) => (done.sends, done.result.map(|receipt| receipt.entry)),
@@ -307,7 +307,7 @@ impl Bench {
     }
 }
 
-/// One by one.
+/// Returns a producer configuration without batching.
 fn plain() -> ProducerConfig {
     ProducerConfig {
         batching: None,

@@ -1,4 +1,4 @@
-//! Questions and watches.
+//! Tests of one-off requests (partition counts, schemas) and topic list watchers.
 
 use super::super::super::{Answer, TopicsChanged};
 use super::*;
@@ -33,7 +33,7 @@ fn partitions_and_schemas() {
         }
         other => panic!("{other:?}"),
     }
-    // The same answer again is nobody's.
+    // A duplicate response is ignored.
     bench.say(
         conn,
         BaseCommand {
@@ -122,7 +122,7 @@ fn a_watch_survives_its_connection_and_is_not_asked_of_who_offers_none() {
         .watch_topic_list
         .unwrap();
     assert_eq!(asked.topics_hash.as_deref(), Some("h1"));
-    // Nothing has changed meanwhile.
+    // The hash is unchanged after the reconnect, so no event is emitted.
     say(&mut bench, conn, success(asked.request_id, "h1"));
     bench.silent();
     bench.machine.close_watch(bench.now, watch);

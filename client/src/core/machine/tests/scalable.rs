@@ -1,4 +1,5 @@
-//! The producer of a scalable topic against a model of a broker, whose answers the test may delay, reorder and lose.
+//! Tests of a scalable topic's producer against a model broker whose responses can be delayed,
+//! reordered and lost.
 
 use proptest::prelude::*;
 use vela_codec::batch::BatchReader;
@@ -34,7 +35,7 @@ fn keyed(key: &str, number: u64) -> OutgoingMessage {
     }
 }
 
-/// The answer to a SEND: the producer, the sequence id, and whether the entry is stored.
+/// A pending response to a SEND: the producer, the sequence id, and whether the entry was stored.
 type Reply = (ProducerKey, u64, bool);
 
 struct World {
@@ -55,7 +56,7 @@ struct World {
     stored: Vec<(usize, u64)>,
     keys: Vec<String>,
     ended: BTreeMap<u64, Result<u64, Error>>,
-    /// The number of sends before each flush that is not done.
+    /// For each pending flush, the number of sends that preceded it.
     flushes: BTreeMap<u64, u64>,
     others: Vec<Event<u64>>,
 }
@@ -95,7 +96,7 @@ impl World {
         world
     }
 
-    /// Lets time pass, and answers everything but SENDs meanwhile.
+    /// Advances the time, responding to all commands except SEND.
     fn pass(&mut self, ms: u64) {
         let end = self.bench.now + ms * MILLIS;
         loop {
@@ -147,7 +148,7 @@ impl World {
                 let id: usize = open.topic.rsplit('-').next().unwrap().parse().unwrap();
                 assert_eq!(open.producer_name(), format!("p-seg-{id}"));
                 if self.segments[id].state != 0 {
-                    // Brokers answer either.
+                    // Brokers reject a producer on a sealed segment with either error.
                     let errors = [
                         ServerError::TopicTerminatedError,
                         ServerError::MetadataError,

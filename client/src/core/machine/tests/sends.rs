@@ -1,4 +1,4 @@
-//! Sends: their entries, their receipts, their faults.
+//! Tests of sends: their encoded entries, receipts and errors.
 
 use super::*;
 use vela_codec::batch::BatchReader;
@@ -64,7 +64,7 @@ fn a_batch_goes_when_it_is_full_or_its_time_has_come() {
     );
     bench.silent();
     bench.pass(1);
-    // Alone in its batch, it is a message of its own.
+    // A batch with a single message is sent as an unbatched message.
     let (send, entry) = bench.sent(conn);
     assert_eq!((send.sequence_id, send.num_messages), (3, None));
     assert_eq!(metadata(&entry).num_messages_in_batch, None);
@@ -229,7 +229,7 @@ fn chunks_fit_and_share_a_uuid_and_end_together() {
         (ticket, id.entry, id.first_chunk),
         (9, 19 + count as u64, Some((7, 20)))
     );
-    // A small one is not cut.
+    // A small message is not chunked.
     bench.send(key, "small", 10);
     assert!(!bench.sent(conn).0.is_chunk());
 }
@@ -257,7 +257,7 @@ fn a_message_in_chunks_fails_as_one() {
             ..
         })
     ));
-    // Receipts of the chunks behind are late.
+    // Late receipts for the remaining chunks are ignored.
     bench.receipt(conn, key, 0, 2);
     bench.receipt(conn, key, 1, 3);
     assert_eq!(bench.ends(), (vec![2], Ok(3)));
@@ -328,7 +328,8 @@ fn what_the_broker_could_not_store_is_sent_again_by_a_producer_opened_anew() {
             .0
             .close_producer
             .unwrap();
-        // A receipt of before, ahead of what is missing: it will come again.
+        // A stale receipt that skips the failed send is ignored. That send is retried after the
+        // producer reopens.
         bench.receipt(conn, key, 1, 9);
         bench.silent();
         bench.succeed(conn, close.request_id);
@@ -386,7 +387,7 @@ fn sends_before_the_producer_is_open_wait_for_it_or_end_with_it() {
     bench.locate(conn, URL);
     let producer = bench.hear(conn, Type::Producer).0.producer.unwrap();
     bench.silent();
-    // The broker knows of sequence ids up to 41: the first is 42.
+    // The broker has stored sequence ids up to 41, so the first send uses 42.
     bench.produce(conn, &producer, |success| {
         success.last_sequence_id = Some(41)
     });
@@ -413,7 +414,7 @@ fn sends_before_the_producer_is_open_wait_for_it_or_end_with_it() {
     assert_eq!(bench.ends().0, [2]);
     assert!(matches!(bench.event(), Event::ProducerFailed { .. }));
     assert_eq!(bench.machine.pending(key), 0);
-    // It is not remembered: another is asked for anew, on the same connection.
+    // The failure is not cached. A new producer performs a new lookup on the same connection.
     bench.machine.open_producer(bench.now, batched(2)).unwrap();
     bench.locate(conn, URL);
     bench.accept(conn);
@@ -485,7 +486,7 @@ fn closing_a_producer_ends_its_sends_and_then_it() {
     bench.silent();
     bench.succeed(conn, close.request_id);
     assert!(matches!(bench.event(), Event::ProducerClosed { .. }));
-    // One whose connection goes first is closed with it.
+    // A closing producer whose connection is lost counts as closed.
     let key = bench.machine.open_producer(bench.now, plain()).unwrap();
     bench.locate(conn, URL);
     bench.accept(conn);
@@ -521,7 +522,8 @@ fn a_producer_that_retires_is_closed_behind_its_last_send() {
         .unwrap();
     bench.succeed(conn, close.request_id);
     assert!(matches!(bench.event(), Event::ProducerClosed { .. }));
-    // One without sends goes at once, and one whose sends time out behind them.
+    // A retired producer without sends closes immediately. With pending sends, it closes after they
+    // time out.
     let (other, limit) = (plain(), 100 * MILLIS);
     let other = ProducerConfig {
         send_timeout: limit,
@@ -587,7 +589,7 @@ fn a_connection_that_does_not_drain_takes_no_more_than_its_bound() {
     }
     let unsent = bench.machine.unsent(conn);
     assert!(unsent < MAX_UNSENT + 101_000, "{unsent} bytes");
-    // As it drains, both go on, in turn.
+    // As the output drains, both producers continue in turn.
     bench.look();
     let mut counts = BTreeMap::new();
     while !bench.said.is_empty() {

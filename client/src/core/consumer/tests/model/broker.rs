@@ -1,4 +1,4 @@
-//! A broker in small: one topic, one subscription, one consumer.
+//! A minimal model broker with one topic, one subscription and one consumer.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -8,20 +8,20 @@ use vela_proto::CommandGetLastMessageIdResponse;
 use super::super::build::{self, Damage};
 use super::super::*;
 
-/// What an entry of the topic is.
+/// The kind of an entry in the model topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Single,
     Batch(u32),
     Bad(u32, Damage),
-    /// Message number, chunk, of how many.
+    /// A chunk: message number, chunk index and number of chunks.
     Chunk(u32, i32, i32),
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Stored {
     pub(super) kind: Kind,
-    /// What the subscription has not acknowledged.
+    /// The entry's messages that the subscription has not acknowledged.
     pub(super) left: AckSet,
     pub(super) deliveries: u32,
     pub(super) data: Bytes,
@@ -61,7 +61,7 @@ pub(super) enum ToClient {
     Closed,
 }
 
-/// The broker's side.
+/// The state of the model broker.
 pub(super) struct Broker {
     pub(super) config: ConsumerConfig,
     pub(super) message_permits: bool,
@@ -90,7 +90,8 @@ impl Broker {
         self.replay.extend(pending);
     }
 
-    /// Everything from this entry on comes; from the first, if it is the one before.
+    /// Moves the subscription so that delivery starts at entry `target`. `u64::MAX` (entry -1)
+    /// means the first entry.
     fn begin_at(&mut self, target: u64) {
         let target = if target == u64::MAX {
             0
@@ -138,7 +139,7 @@ impl Broker {
             self.reply(subscribe.request_id, success());
             return;
         }
-        // An acknowledgement of a consumer that is not there is not answered.
+        // An acknowledgment from a consumer that is not subscribed gets no response.
         if !self.attached {
             let request_id = match (&command.seek, &command.get_last_message_id) {
                 (Some(seek), _) => seek.request_id,
@@ -211,7 +212,7 @@ impl Broker {
             .push_back(ToClient::Reply(request_id, Box::new(Ok(command))));
     }
 
-    /// Sends one entry, if it may.
+    /// Dispatches one entry, if the consumer is subscribed and has permits.
     pub(super) fn dispatch(&mut self) -> bool {
         if !self.attached || self.balance <= 0 {
             return false;

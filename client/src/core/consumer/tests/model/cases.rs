@@ -1,4 +1,4 @@
-//! What the topic holds and what happens, at random.
+//! Proptest strategies that generate a topic's entries and a sequence of steps.
 
 use std::collections::VecDeque;
 
@@ -9,7 +9,7 @@ use super::super::config::SECOND;
 use super::super::*;
 use super::broker::Kind;
 
-/// Something that happens.
+/// One action of the broker, the network or the application.
 #[derive(Debug, Clone)]
 pub(super) enum Step {
     Dispatch(u8),
@@ -60,7 +60,8 @@ fn kinds(message_permits: bool) -> impl Strategy<Value = Vec<Kind>> {
         ]
         .boxed()
     } else {
-        // Without the field a broker's charge for unreadable metadata cannot be known.
+        // Without `message_permits`, the client cannot know what an entry with unreadable metadata
+        // cost, so that corruption is excluded.
         prop_oneof![
             Just(Damage::Payload),
             Just(Damage::Compression),
@@ -88,7 +89,8 @@ fn kinds(message_permits: bool) -> impl Strategy<Value = Vec<Kind>> {
         .prop_map(|(groups, turns)| mixed(groups, turns))
 }
 
-/// The chunks of several producers lie between each other: at each turn comes the next of one of the first three. Then all in order.
+/// Interleaves the entries of several producers. Each element of `turns` picks the next entry from
+/// one of the first three groups. The remaining entries follow in order.
 fn mixed(groups: Vec<VecDeque<Kind>>, turns: Vec<usize>) -> Vec<Kind> {
     let mut groups = VecDeque::from(groups);
     let mut all = Vec::new();
