@@ -7,7 +7,7 @@ use vela_engine::{CoreEngine as _, ToCore};
 use super::World;
 
 impl World {
-    /// Answers all credentials that wait.
+    /// Verifies all pending credentials and sends the results to their sessions.
     pub fn verify_credentials(&mut self) {
         for request in std::mem::take(&mut self.authentications) {
             let (session, outcome) = (

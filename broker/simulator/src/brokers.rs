@@ -1,7 +1,9 @@
-//! Several worlds as the brokers of one cluster, for what their engines do for clients.
+//! Runs several simulated brokers ([`World`]s) as one cluster, to test the engines' behaviour
+//! towards clients.
 //!
-//! The test decides who owns a shard. Its disk is handed from world to world, the metadata is copied between them, and
-//! their calls to each other are answered as the HTTP thread would.
+//! The test decides which broker owns a shard. The shard's disk is handed from broker to broker,
+//! the metadata is copied between them, and their calls to each other are answered as the HTTP
+//! thread would.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,38 +21,38 @@ use vela_log::memory::MemoryDisk;
 use crate::rng::Rng;
 use crate::{World, WorldConfig};
 
-/// What a core has with the cluster.
+/// The state of one core's communication with the rest of the cluster.
 struct Link {
     broker: usize,
     core: CoreId,
-    /// The maps that have not reached it.
+    /// The cluster maps that have not been delivered to the core yet.
     maps: VecDeque<Arc<ClusterMap>>,
     fetch: Receiver<Answer>,
     calls: Vec<Call>,
-    /// The calls that were passed on to a topic, by their ids.
+    /// The calls that were forwarded to a topic, by call id.
     passed_on: Vec<(u64, Receiver<Answer>)>,
 }
 
-/// See the module. A broker's id is its index, and its host is `bINDEX`.
+/// A cluster of simulated brokers. A broker's id is its index, and its host name is `bINDEX`.
 pub struct Brokers {
     pub worlds: Vec<World>,
     /// Shards stay unloaded while this is set.
     pub loading_paused: bool,
-    /// Lists of topics that were collected.
+    /// The number of topic lists that were collected from all brokers.
     pub lists: u64,
     map: ClusterMap,
     dead: Vec<bool>,
     links: Vec<Link>,
     /// The broker that has each shard's disk.
     holders: Vec<Option<usize>>,
-    /// The disks that no broker has.
+    /// The disks of the shards that no broker has loaded.
     disks: BTreeMap<u32, MemoryDisk>,
     metadata: BTreeMap<String, Bytes>,
     epoch: u64,
 }
 
 impl Brokers {
-    /// A cluster whose shards are dealt out in turn.
+    /// Creates a cluster of `count` brokers, with the shards assigned round robin.
     pub fn new(count: usize, config: &WorldConfig) -> Brokers {
         let mut brokers = Brokers {
             worlds: Vec::new(),
@@ -90,7 +92,7 @@ impl Brokers {
         self.worlds.len() - 1
     }
 
-    /// Returns the empty disks that the new world was made with.
+    /// Starts a broker. Returns the empty shard disks that it was created with.
     fn start(&mut self, mut config: WorldConfig) -> Vec<MemoryDisk> {
         let broker = self.worlds.len();
         config.service.advertised = Some(format!("b{broker}"));
@@ -150,7 +152,7 @@ impl Brokers {
         self.map.placement(shard)
     }
 
-    /// The first of `base-0`, `base-1`, … that `broker` owns, and its shard.
+    /// Returns the first of the topics `base-0`, `base-1`, … that `broker` owns, and its shard.
     pub fn topic_on(&self, broker: usize, base: &str) -> (String, u32) {
         let names = (0..).map(|i| format!("persistent://public/default/{base}-{i}"));
         let mut topics = names.map(|name| (self.worlds[0].home(&name).1, name));
@@ -162,13 +164,13 @@ impl Brokers {
             .unwrap()
     }
 
-    /// Names the next owner of a shard. Its owner then releases it.
+    /// Starts moving a shard to broker `to`. The current owner then releases the shard.
     pub fn begin_move(&mut self, shard: u32, to: usize) {
         self.map.shards[shard as usize].next = Some(to as u64);
         self.announce();
     }
 
-    /// A broker dies, and the others suspect it. Its lease still runs.
+    /// Kills a broker. The other brokers suspect it, but its lease has not expired yet.
     pub fn kill(&mut self, broker: usize) {
         self.dead[broker] = true;
         self.links.retain(|link| link.broker != broker);
@@ -187,7 +189,7 @@ impl Brokers {
         self.announce();
     }
 
-    /// The lease of a dead broker ends, and its shards go to another.
+    /// Expires a dead broker's lease and assigns its shards to `heir`.
     pub fn take_over(&mut self, dead: usize, heir: usize) {
         self.map.brokers.retain(|peer| peer.id != dead as u64);
         for (from, to) in [(Some(dead as u64), None), (None, Some(heir as u64))] {
@@ -198,7 +200,7 @@ impl Brokers {
         }
     }
 
-    /// The keys of the metadata store that begin with `prefix`.
+    /// Returns the number of keys in the metadata store that begin with `prefix`.
     pub fn keys(&self, prefix: &str) -> usize {
         self.metadata
             .keys()
@@ -236,7 +238,7 @@ impl Brokers {
         panic!("the cluster does not come to rest");
     }
 
-    /// Time passes in steps of 100 ms, and after each everything happens that can.
+    /// Advances time by `ms` in steps of 100 ms, running until idle after each step.
     pub fn pass(&mut self, ms: u64) {
         self.settle();
         for _ in 0..ms.div_ceil(100) {
@@ -251,7 +253,7 @@ impl Brokers {
         }
     }
 
-    /// One small step of a broker, or of what lies between them.
+    /// Performs one random step of a broker or of the communication between brokers.
     pub fn random_step(&mut self, rng: &mut Rng) {
         let link = rng.below(self.links.len() as u64) as usize;
         let broker = self.links[link].broker;
@@ -266,7 +268,7 @@ impl Brokers {
         }
     }
 
-    /// Passes on what a broker has changed in its metadata store.
+    /// Copies a broker's metadata changes to the other brokers. Returns `true` if there were any.
     fn copy_metadata(&mut self, from: usize) -> bool {
         let own = self.worlds[from].all_metadata();
         let keys = own.keys().chain(self.metadata.keys());
@@ -293,7 +295,7 @@ impl Brokers {
         true
     }
 
-    /// Takes a shard one step towards its placement.
+    /// Moves a shard one step closer to the broker that it is assigned to.
     fn tend_shard(&mut self, shard: u32) -> bool {
         let placement = self.placement(shard);
         let Some(owner) = placement.owner.map(|owner| owner as usize) else {
@@ -331,7 +333,8 @@ impl Brokers {
         true
     }
 
-    /// Fetches a core's calls, and answers those that have an answer. The others wait.
+    /// Fetches a core's calls to other brokers, and responds to those that can be answered now. The
+    /// others stay pending.
     fn answer_calls(&mut self, index: usize) -> bool {
         let link = &mut self.links[index];
         let (broker, core, mut busy) = (link.broker, link.core, false);
@@ -377,14 +380,16 @@ impl Brokers {
         busy
     }
 
-    /// Hands a request to its topic, unless that has no home now.
+    /// Forwards a request to its topic. Returns `None` if the topic's shard is not being served
+    /// now.
     fn pass_on(&mut self, name: &TopicName, request: &TopicRequest) -> Option<Receiver<Answer>> {
         let (broker, core) = self.home(name.shard(self.holders.len() as u32))?;
         let (name, request) = (name.clone(), request.clone());
         Some(self.worlds[broker].request(core, Request::Topic { name, request }))
     }
 
-    /// The answer of a core to a request that needs no disk, unless the request has to wait.
+    /// Sends a request that needs no disk access to a core. Returns the response, or `None` if the
+    /// request has to wait.
     fn ask(&mut self, broker: usize, core: CoreId, request: Request) -> Option<Answer> {
         let world = &mut self.worlds[broker];
         let answer = world.request(core, request);
@@ -396,7 +401,7 @@ impl Brokers {
         answer.try_recv().ok()
     }
 
-    /// The broker and core of a shard that is loaded, and is to stay.
+    /// Returns the broker and core of a shard that is loaded and is not about to move.
     fn home(&self, shard: u32) -> Option<(usize, CoreId)> {
         let broker =
             self.holders[shard as usize].filter(|_| self.placement(shard).next.is_none())?;

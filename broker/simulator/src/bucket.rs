@@ -1,4 +1,5 @@
-//! A bucket in virtual time. A request's effect and its answer are two steps, and either may be late or lost.
+//! A simulated object store bucket in virtual time. A request's effect and its response are
+//! separate steps, and either may be late or lost.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,11 +15,11 @@ use crate::rng::Rng;
 
 /// The wall clock at virtual time 0.
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
-/// When a request without an answer is given up.
+/// Timeout of a request that gets no response, in milliseconds.
 const TIMEOUT_MS: u64 = 2000;
-/// When a request on a dead connection is given up.
+/// Timeout of a request on a dead connection, in milliseconds.
 const SILENCE_MS: u64 = 10_000;
-/// A request that was given up takes effect within this time, if at all.
+/// A request that has timed out takes effect within this many milliseconds, if at all.
 pub const LATE_MS: u64 = 15_000;
 
 enum Event {
@@ -26,23 +27,25 @@ enum Event {
     Effect(Box<dyn FnOnce(&Store)>),
 }
 
-/// The objects, the time, and what is to happen.
+/// A simulated object store, with the virtual clock and the queue of scheduled events.
 pub struct Store {
     pub objects: RefCell<BTreeMap<String, Bytes>>,
-    /// Objects that arrived after their sender had given up or had been replaced.
+    /// Objects that arrived after their sender had timed out or had been replaced.
     pub strays: RefCell<BTreeSet<String>>,
-    /// Objects stored or deleted so far.
+    /// The number of objects stored or deleted so far.
     pub changes: Cell<u64>,
-    /// One request in so many is late, lost or garbled; 0: none.
+    /// One in this many requests is late, lost or corrupted; 0 disables faults.
     pub fault_one_in: Cell<u64>,
-    /// Until then every request is lost.
+    /// The store is unavailable until this time: every request is lost.
     pub away_until: Cell<u64>,
-    /// Until then half of the reads, and of a backup's deletions, get a 404, as from one of two proxies.
+    /// Until this time, half of the reads and of a backup's deletions get a spurious 404, as if one
+    /// of two proxies were misconfigured.
     pub not_found_until: Cell<u64>,
     pub rng: RefCell<Rng>,
-    /// The stores of a cluster's `journalUrl`, by URL. They have only objects and `away_until`, and no time.
+    /// The separate stores for a cluster's `journalUrl`, by URL. They use only `objects` and
+    /// `away_until`, and have no clock of their own.
     pub others: RefCell<BTreeMap<String, Rc<Store>>>,
-    /// The store that has this one among its others.
+    /// The main store that lists this store in its `others`.
     storage: RefCell<Weak<Store>>,
     now: Cell<u64>,
     events: RefCell<BTreeMap<(u64, u64), Event>>,
@@ -91,7 +94,7 @@ impl Store {
         self.rng.borrow_mut().below(n)
     }
 
-    /// Whether a request gets a 404 that is not the store's.
+    /// Decides whether a request gets a spurious 404 from a proxy.
     pub fn is_misrouted(&self) -> bool {
         self.now() < self.not_found_until.get() && self.below(2) == 0
     }
@@ -102,12 +105,12 @@ impl Store {
         self.events.borrow_mut().insert(key, event);
     }
 
-    /// Has something done at a time.
+    /// Schedules `effect` to run at virtual time `at`.
     pub fn at(&self, at: u64, effect: impl FnOnce() + 'static) {
         self.schedule(at, Event::Effect(Box::new(|_| effect())));
     }
 
-    /// Has a task woken at a time.
+    /// Schedules a task to be woken at virtual time `at`.
     pub fn wake_at(&self, at: u64, waker: &Waker) {
         self.schedule(at, Event::Wake(waker.clone()));
     }
@@ -134,7 +137,8 @@ impl Store {
         }
     }
 
-    /// Carries out the next event up to `until`. If there is none, the time becomes `until`, and this returns false.
+    /// Runs the next event scheduled up to `until`. If there is none, advances the time to `until`
+    /// and returns `false`.
     pub fn step(&self, until: u64) -> bool {
         let mut events = self.events.borrow_mut();
         let next = events.first_entry().filter(|it| it.key().0 <= until);
@@ -173,20 +177,20 @@ impl Store {
     }
 }
 
-/// How slow the network between one machine and the bucket is.
+/// The simulated network conditions between one machine and the bucket.
 #[derive(Default)]
 pub struct Route {
-    /// Each request takes so much longer.
+    /// The extra latency of each request, in milliseconds.
     pub delay_ms: Cell<u64>,
-    /// What all uploads share; 0: no limit.
+    /// The bandwidth that all uploads share; 0 means unlimited.
     pub bytes_per_second: Cell<u64>,
-    /// The open connections are silent, and new ones work.
+    /// Whether the pooled connections are dead while new connections work.
     pub has_dead_pool: Cell<bool>,
-    /// Uploads get no answer, and other requests do.
+    /// Whether uploads get no response while other requests do.
     pub loses_uploads: Cell<bool>,
-    /// The uploads that have begun.
+    /// The number of uploads that have started.
     pub uploads: Cell<u64>,
-    /// When the link has sent all that it was given.
+    /// The time at which the link will have sent all queued bytes.
     free_ms: Cell<u64>,
 }
 
@@ -198,7 +202,7 @@ impl Route {
         self.loses_uploads.set(false);
     }
 
-    /// Takes a request with a body of so many bytes to the bucket.
+    /// Simulates the transfer of a request with a body of `bytes` bytes to the bucket.
     pub async fn carry(&self, clock: &impl Clock, mut bytes: u64) -> Result<(), Error> {
         self.uploads.update(|count| count + u64::from(bytes > 0));
         if self.has_dead_pool.get() || (bytes > 0 && self.loses_uploads.get()) {
@@ -218,16 +222,17 @@ impl Route {
     }
 }
 
-/// A process's way to the bucket.
+/// A process's client for the simulated bucket.
 #[derive(Clone)]
 pub struct Link {
     pub store: Rc<Store>,
-    /// Requests take no time and never fail: the link of a checker.
+    /// Whether requests take no time and never fail. Used by the invariant checks.
     pub is_direct: bool,
 }
 
 impl Link {
-    /// The effect happens even if the process is killed meanwhile.
+    /// Performs a request with simulated latency and faults. The effect happens even if the process
+    /// is killed meanwhile.
     async fn request<T: 'static>(
         &self,
         effect: impl FnOnce(&Store) -> Result<T, Error> + 'static,

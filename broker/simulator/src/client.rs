@@ -69,7 +69,7 @@ impl Client {
         Client::of(world.open(core))
     }
 
-    /// The client of a connection that has sent nothing yet.
+    /// Wraps an existing connection that has sent nothing yet.
     pub fn of(peer: Peer) -> Client {
         Client {
             peer,
@@ -78,7 +78,7 @@ impl Client {
         }
     }
 
-    /// Connects to a core and shakes hands.
+    /// Connects to a core and completes the CONNECT handshake.
     pub fn connect(world: &mut World, core: CoreId) -> Client {
         Client::connect_as(world, core, "test")
     }
@@ -104,7 +104,8 @@ impl Client {
         self.inbox.extend(world.take(self.peer));
     }
 
-    /// Takes the first frame of a kind out of the inbox, wherever it stands.
+    /// Runs until idle, then removes and returns the first frame of this type from anywhere in the
+    /// inbox.
     pub fn expect(&mut self, world: &mut World, kind: Type) -> Incoming {
         self.settle(world);
         match self
@@ -117,14 +118,14 @@ impl Client {
         }
     }
 
-    /// The very next frame.
+    /// Runs until idle, then removes and returns the first frame in the inbox.
     pub fn next(&mut self, world: &mut World) -> Incoming {
         self.settle(world);
         assert!(!self.inbox.is_empty(), "nothing was received");
         self.inbox.remove(0)
     }
 
-    /// Kinds of the frames received and not taken.
+    /// Returns the command types of the frames in the inbox.
     pub fn kinds(&self) -> Vec<Type> {
         self.inbox
             .iter()
@@ -138,7 +139,7 @@ impl Client {
         assert!(self.inbox.is_empty(), "unexpected: {:?}", self.inbox);
     }
 
-    /// The SUCCESS of a request.
+    /// Asserts that the request was answered with SUCCESS.
     pub fn success(&mut self, world: &mut World, request_id: u64) {
         let answer = self.expect(world, Type::Success);
         assert_eq!(answer.command.success.unwrap().request_id, request_id);
@@ -178,7 +179,7 @@ impl Client {
         );
     }
 
-    /// The next receipt: sequence id, ledger, entry.
+    /// Returns the sequence id, ledger id and entry id of the next SEND_RECEIPT.
     pub fn receipt(&mut self, world: &mut World) -> (u64, u64, u64) {
         let receipt = self
             .expect(world, Type::SendReceipt)
@@ -206,7 +207,7 @@ impl Client {
         self.say(world, &say::flow(consumer, permits));
     }
 
-    /// Everything a consumer has received, in order; other frames stay.
+    /// Removes and returns all received messages, in order. Other frames stay in the inbox.
     pub fn messages(&mut self, world: &mut World) -> Vec<Got> {
         self.settle(world);
         let (messages, rest) = std::mem::take(&mut self.inbox)
@@ -216,12 +217,12 @@ impl Client {
         messages.iter().filter_map(Got::from).collect()
     }
 
-    /// Payloads of everything a consumer has received.
+    /// Removes all received messages and returns their payloads.
     pub fn texts(&mut self, world: &mut World) -> Vec<String> {
         self.messages(world).iter().map(Got::text).collect()
     }
 
-    /// Acknowledges with a request and checks that it succeeds.
+    /// Sends an ACK with a request id and checks that it succeeds.
     pub fn ack(
         &mut self,
         world: &mut World,
@@ -238,7 +239,7 @@ impl Client {
         assert_eq!((answer.request_id, answer.error), (Some(request_id), None));
     }
 
-    /// The ERROR of a request.
+    /// Expects an ERROR for the request, and returns its code and text.
     pub fn error(&mut self, world: &mut World, request_id: u64) -> (proto::ServerError, String) {
         let error = self.expect(world, Type::Error).command.error.unwrap();
         assert_eq!(error.request_id, request_id);
@@ -447,19 +448,19 @@ impl Client {
         response.get_last_message_id_response.unwrap()
     }
 
-    /// The next PRODUCER_SUCCESS.
+    /// Expects and returns the next PRODUCER_SUCCESS.
     pub fn producer_success(&mut self, world: &mut World) -> proto::CommandProducerSuccess {
         let response = self.expect(world, Type::ProducerSuccess).command;
         response.producer_success.unwrap()
     }
 
-    /// The next SEND_ERROR.
+    /// Expects and returns the next SEND_ERROR.
     pub fn send_error(&mut self, world: &mut World) -> proto::CommandSendError {
         let response = self.expect(world, Type::SendError).command;
         response.send_error.unwrap()
     }
 
-    /// The next ACK_RESPONSE.
+    /// Expects and returns the next ACK_RESPONSE.
     pub fn ack_response(&mut self, world: &mut World) -> proto::CommandAckResponse {
         let response = self.expect(world, Type::AckResponse).command;
         response.ack_response.unwrap()

@@ -5,7 +5,7 @@ use vela_engine::{ConnId, CoreEngine as _, CoreId, Parcel};
 use super::rng::Rng;
 use super::{Peer, World};
 
-/// The id of a connection between two cores. No engine knows it.
+/// The placeholder id of a connection that is moving between two cores. No engine uses this id.
 const IN_TRANSIT: ConnId = ConnId {
     slot: u32::MAX,
     generation: 0,
@@ -28,7 +28,8 @@ impl World {
         true
     }
 
-    /// From now on, one in so many reads and writes of the log is followed by the move of a random connection.
+    /// From now on, moves a random connection to another core after one in `one_in` socket reads
+    /// and log writes.
     pub fn move_connections_at_random(&mut self, seed: u64, one_in: u64) {
         self.random_moves = Some((Rng::new(seed), one_in));
     }

@@ -36,7 +36,8 @@ struct Queues {
 
 type WorldHost = Isolated<Queues>;
 
-/// Makes an admin call. `goes_on` runs before each of its steps; if that returns false, the call is dropped as by a crash.
+/// Runs an admin call. `goes_on` is called before each of its steps; if it returns `false`, the
+/// call is dropped as in a crash.
 pub fn call<T>(
     world: &mut World,
     work: impl AsyncFnOnce(&Control) -> T,
@@ -125,7 +126,7 @@ impl MetadataStore for WorldHost {
         Ok(self.step(delete).await.is_some())
     }
 
-    /// One call runs at a time.
+    /// Does nothing, because only one admin call runs at a time.
     async fn lock(&self) -> Result<Guard> {
         Ok(Box::new(()))
     }

@@ -1,4 +1,5 @@
-//! The steps of the world: which are possible, and how sockets, turns and mail perform them.
+//! The steps of the simulation: which are possible, and how they perform socket I/O, event loop
+//! iterations and messages between cores.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -12,11 +13,12 @@ use vela_log::memory::Lane;
 
 use super::{Fault, Incoming, Peer, Step, World};
 
-/// Waiting bytes up to which a connection that a rate holds is read, as in the runtime.
+/// Number of bytes up to which a connection paused by a rate limit is still read ahead, as in the
+/// real runtime.
 const READ_AHEAD: usize = 64 * 1024;
 
 impl World {
-    /// Everything that could happen next.
+    /// Returns all steps that could happen next.
     pub fn steps(&mut self) -> Vec<Step> {
         let mut steps = Vec::new();
         for (index, conn) in self.conns.iter_mut().enumerate() {
@@ -89,7 +91,8 @@ impl World {
             Step::Metadata => self.answer_metadata(),
             Step::Notice(core) => self.deliver_changes(core, 1),
         }
-        // A move causes neither of these steps, so the world still comes to rest.
+        // Moving a connection triggers neither of these steps, so the simulation still becomes
+        // idle.
         if matches!(step, Step::Read(_) | Step::Write(_)) {
             self.move_at_random();
         }
@@ -114,7 +117,7 @@ impl World {
     /// Lets time pass if a block may be waiting for the interval of [`WorldConfig::write_pace`](crate::WorldConfig::write_pace).
     fn outwait_write_interval(&mut self) -> bool {
         let interval = self.config.write_pace.1;
-        // Another timer that is due now hides that of the block.
+        // Include the current time, because another timer that is due now hides the block's timer.
         let soon = self.now.ms..=self.now.ms + interval;
         let writing = self.cores.iter().filter(|it| !it.engine.is_quiet());
         let wakeups = writing.filter_map(|it| it.engine.next_wakeup());
@@ -128,7 +131,8 @@ impl World {
             Step::Read(peer) | Step::Frames(peer) | Step::Output(peer) | Step::Close(peer) => {
                 self.conns[peer.0].open
             }
-            // The oldest first: a test that does not care wants the ordinary order.
+            // Complete writes oldest first: a test that does not choose the steps expects the
+            // normal order.
             Step::WriteYounger(_) => false,
             _ => true,
         }
@@ -253,7 +257,8 @@ impl World {
             conn.from_broker.settle(None);
         }
         engine.sent(conn.id, now);
-        // `sent` has cleared the mark; the rest is sent in the next step.
+        // `sent` has cleared the flag for pending output, so set it again if output remains for the
+        // next step.
         conn.dirty = engine.output(conn.id).is_some_and(|out| !out.is_empty());
         self.cores[usize::from(conn.core)].awake = true;
     }
@@ -264,7 +269,8 @@ impl World {
             now.wall_ms += 2_000;
         }
         let core = &mut self.cores[usize::from(index)];
-        // As in the runtime, a turn begins with the timers that are due at once.
+        // As in the real runtime, an event loop iteration starts with the timers that are due
+        // immediately.
         if core.engine.next_wakeup() == Some(0) {
             core.engine.run_timers(self.now);
         }

@@ -4,32 +4,32 @@ use vela_engine::{Message, ToSession, ToTopic};
 
 use super::World;
 
-/// A fault planted between the engine and its surroundings. Only the simulator knows of it.
+/// A fault injected between the engine and its environment. The production code is unaware of it.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Default)]
 pub enum Fault {
     #[default]
     None,
     /// Blocks are reported as committed when they are submitted, not when they are written.
     ReceiptBeforeSync,
-    /// Every second `Release` between cores is lost.
+    /// Every second `Release` message between cores is lost.
     DropRelease,
-    /// Every `Written` between cores is lost.
+    /// Every `Written` message between cores is lost.
     DropWritten,
-    /// Every third `Flow` between cores counts twice.
+    /// Every third `Flow` message between cores grants its permits twice.
     DoubleFlow,
-    /// Every third `Flow` between cores is lost.
+    /// Every third `Flow` message between cores is lost.
     DropFlow,
-    /// A `Flow` between cores may be for the consumer that its session has opened next.
+    /// A `Flow` message between cores may be credited to the next consumer that its session opened.
     StaleFlow,
-    /// Every third run of receipts between cores comes twice.
+    /// Every third batch of receipts between cores is delivered twice.
     DoubleReceipt,
-    /// Every third `Written` between cores comes twice.
+    /// Every third `Written` message between cores is delivered twice.
     DoubleWritten,
-    /// Every third `Release` between cores comes twice.
+    /// Every third `Release` message between cores is delivered twice.
     DoubleRelease,
     /// One frame in sixty-four is never freed.
     LeakRoot,
-    /// Now and then two neighbouring messages from one core to another change places.
+    /// Occasionally two adjacent messages from one core to another are swapped.
     ReorderMail,
     /// The wall clock of dispatch is two seconds ahead, so delayed messages are delivered early.
     EarlyDelayed,
@@ -108,7 +108,7 @@ impl World {
     }
 }
 
-/// The same message, if it is one that `fault` doubles.
+/// Returns a copy of the message if it is of the kind that `fault` duplicates.
 fn again(message: &Message, fault: Fault) -> Option<Message> {
     match message {
         Message::Session(ToSession::Receipts { client, run }) if fault == Fault::DoubleReceipt => {

@@ -1,4 +1,4 @@
-//! What the simulated hosts of the control plane have in common.
+//! Code shared by the simulator's hosts for the control plane.
 
 use async_trait::async_trait;
 use vela_control::host::{EventProducer, MemoryLease, OtherClusters};
@@ -7,10 +7,10 @@ use vela_control::{Control, ErrorKind, Result};
 use vela_engine::name::TopicName;
 use vela_metadata::Document;
 
-/// A host that cannot call the admin API of other clusters.
+/// A control plane host that cannot call the admin API of other clusters.
 pub(crate) struct Isolated<T>(pub(crate) T);
 
-/// Memory is not short here.
+/// A memory lease that grants any amount.
 pub(crate) struct AnyBytes;
 
 impl MemoryLease for AnyBytes {

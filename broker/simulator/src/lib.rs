@@ -59,16 +59,16 @@ pub fn repository() -> &'static std::path::Path {
     folders.nth(2).unwrap()
 }
 
-/// Receive memory that is alive, counted where it is allocated.
+/// Counts the allocated bytes of receive buffers, at the point of allocation.
 #[derive(Default, Debug)]
 pub struct Retained {
     bytes: AtomicI64,
-    /// Sum of everything that was ever allocated.
+    /// The total bytes ever allocated.
     total: AtomicI64,
 }
 
 impl Retained {
-    /// Bytes alive.
+    /// Returns the bytes that are currently allocated.
     pub fn bytes(&self) -> i64 {
         self.bytes.load(Ordering::Relaxed)
     }
@@ -90,31 +90,33 @@ impl Accounting for Retained {
     }
 }
 
-/// How the world is set up.
+/// The configuration of a simulated broker.
 #[derive(Clone, Debug)]
 pub struct WorldConfig {
     pub cores: CoreId,
     pub shards: u32,
     pub settings: Settings,
     pub service: ServiceAddress,
-    /// Its `budget_bytes` is the engine's `log_budget` too.
+    /// The configuration of each shard's log. Its `budget_bytes` is also used as the engine's
+    /// `log_budget`.
     pub shard: ShardConfig,
     /// The window and the interval of [`Engine::pace_writes`].
     pub write_pace: (usize, u64),
     pub wal: MemoryOptions,
-    /// What a start packs.
+    /// Selects which topics are packed (kept in compact idle form) when the broker starts.
     pub packing: Packing,
     pub sizes: Sizes,
     pub namespaces: Vec<String>,
     pub fault: Fault,
-    /// The format that the engines are told at each start.
+    /// The storage format that is passed to the engines at each start.
     pub format: Option<vela_log::Format>,
-    /// Whether the engine's accounts are audited after every turn, which takes time in proportion to the topics, and
-    /// each checkpoint is compared with a replay of the log.
+    /// Whether the engine's invariants are checked after every event loop iteration, which takes
+    /// time proportional to the number of topics, and each checkpoint is compared with a replay of
+    /// the log.
     pub audits: bool,
     /// Which frames clients decode and keep.
     pub keeps: fn(&Frame) -> bool,
-    /// Both clocks at the start.
+    /// The initial monotonic and wall-clock time.
     pub now: Now,
 }
 
@@ -150,7 +152,7 @@ impl Default for WorldConfig {
     }
 }
 
-/// A connection of the world, for as long as the world exists.
+/// A handle to a simulated connection, valid for the lifetime of its [`World`].
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Hash, Debug)]
 pub struct Peer(pub usize);
 
@@ -162,67 +164,68 @@ pub struct Incoming {
     pub rest: Bytes,
 }
 
-/// One connection, both ends.
+/// Both ends of a simulated connection.
 pub struct Conn {
     pub core: CoreId,
     pub id: ConnId,
-    /// Sent by the client, not read by the broker.
+    /// Bytes that the client has sent and the broker has not read.
     to_broker: BytesMut,
     decoder: FrameDecoder,
-    /// Frames that were decoded while the session took none.
+    /// Decoded frames that are queued because the session was not accepting any.
     frames: VecDeque<Frame>,
     from_broker: FrameDecoder,
     /// Frames that the client has received and the test has not taken.
     pub received: VecDeque<Incoming>,
-    /// The bytes for a client that decodes them itself.
+    /// The received bytes, for a client that decodes frames itself.
     raw: Option<BytesMut>,
-    /// The engine said there is output.
+    /// Whether the engine has reported pending output.
     dirty: bool,
     close_asked: bool,
-    /// The socket may not be read. As in the runtime, it is checked again when the session resumes.
+    /// Whether reading from the socket is paused. As in the real runtime, this is checked again
+    /// when the session resumes.
     asleep: bool,
     /// Decoded frames are queued until the session resumes.
     left_over: bool,
-    /// The engine knows this connection.
+    /// Whether the connection is registered with the engine.
     pub open: bool,
-    /// The client's end does not read.
+    /// Whether the client has stopped reading.
     pub stuck: bool,
 }
 
 struct Core {
     engine: Engine,
     cumulation: Cumulation,
-    /// Something happened since the last turn.
+    /// Whether anything has happened since the core's last event loop iteration.
     awake: bool,
     driver: vela_driver::Driver<storage::SimulatedWal, metadata::Channel>,
 }
 
-/// Something that can happen next.
+/// An event that can happen next in the simulation.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub enum Step {
     /// The broker reads a socket.
     Read(Peer),
     /// Queued frames are handed to their session.
     Frames(Peer),
-    /// A core ends its turn.
+    /// A core finishes an event loop iteration.
     Turn(CoreId),
-    /// A batch of messages arrives: from, to.
+    /// A batch of messages from the first core arrives at the second.
     Mail(CoreId, CoreId),
     /// Output goes to a client.
     Output(Peer),
-    /// A connection that the engine gave up is closed.
+    /// A connection is closed at the engine's request.
     Close(Peer),
-    /// The oldest write of a shard ends.
+    /// The oldest pending write of a shard completes.
     Write(u32),
-    /// A younger write of a shard ends before the oldest.
+    /// A later write of a shard completes before the oldest one.
     WriteYounger(u32),
-    /// The oldest read of a shard ends.
+    /// The oldest pending read of a shard completes.
     ReadBack(u32),
-    /// The sort of a shard makes one call, or ends.
+    /// A shard's sort job, which builds a table from the log, performs one I/O call or completes.
     Sort(u32),
-    /// The same for its merge or count.
+    /// A shard's merge or count job performs one I/O call or completes.
     Merge(u32),
-    /// A checkpoint of a shard is safe.
+    /// A shard's checkpoint becomes durable.
     Checkpoint(u32),
     /// The metadata store answers its oldest request.
     Metadata,
@@ -232,7 +235,7 @@ pub enum Step {
     Arrive(u32),
 }
 
-/// The broker and everything around it.
+/// A simulated broker together with its clients' connections, disks, metadata store and clock.
 pub struct World {
     pub config: WorldConfig,
     pub retained: Arc<Retained>,
@@ -243,33 +246,36 @@ pub struct World {
     account: vela_limiter::Account,
     cores: Vec<Core>,
     shards: Vec<Shard>,
-    /// By from * cores + to; each a batch of one turn.
+    /// The messages in transit between cores, indexed by `from * cores + to`. Each inner vector is
+    /// the batch from one event loop iteration.
     mail: Vec<VecDeque<Vec<Message>>>,
     metadata: metadata::Store,
     leaked: Vec<Frame>,
-    /// Counts what a planted fault could have hit.
+    /// The number of events that the injected fault could have affected.
     chances: u64,
-    /// How often the planted fault struck.
+    /// The number of times the injected fault was triggered.
     pub struck: u64,
-    /// No write ends while this is set.
+    /// While set, no disk write completes.
     pub disk_paused: bool,
-    /// No read ends while this is set.
+    /// While set, no disk read completes.
     pub reads_paused: bool,
-    /// Credentials that wait to be verified, and whether they keep waiting.
+    /// The credentials that wait for verification, and (`verifier_paused`) whether verification is
+    /// paused.
     pub authentications: Vec<vela_engine::authentication::AuthRequest>,
     pub verifier_paused: bool,
-    /// What decides on random moves of connections, and how rare they are.
+    /// The random number generator for connection moves, and `n` for their probability of one in
+    /// `n`.
     random_moves: Option<(rng::Rng, u64)>,
-    /// Connections that have arrived on another core.
+    /// The number of connections that have moved to another core.
     pub connection_moves: u64,
-    /// The engines' reports of where the traffic of a connection goes.
+    /// The engines' reports of the core that each connection's traffic goes to.
     pub traffic: Vec<(Peer, CoreId)>,
-    /// Steps done.
+    /// The number of steps performed.
     pub step_count: u64,
-    /// Segments dropped.
+    /// The number of log segments deleted.
     pub dropped_segments: u64,
     pub checkpoints_done: u64,
-    /// Reads that went to the log because the entry was not in memory.
+    /// The number of reads that went to the log because the entry was not in memory.
     pub reads_done: u64,
 }
 
@@ -318,13 +324,13 @@ impl World {
         world
     }
 
-    /// A client connects to a core.
+    /// Opens a client connection to a core.
     pub fn open(&mut self, core: CoreId) -> Peer {
         let local = SocketAddr::from(([127, 0, 0, 1], self.config.service.port));
         self.open_at(core, local)
     }
 
-    /// A client connects to a core, at this address of the broker.
+    /// Opens a client connection to a core, at the broker address `local`.
     pub fn open_at(&mut self, core: CoreId, local: SocketAddr) -> Peer {
         let peer = SocketAddr::from(([127, 0, 0, 1], 40_000 + (self.conns.len() % 20_000) as u16));
         let now = self.now;
@@ -400,7 +406,7 @@ impl World {
         self.conns[peer.0].frames.len()
     }
 
-    /// Output that has not left.
+    /// Returns the bytes of a connection's output that have not been sent to the client.
     pub fn output_len(&mut self, peer: Peer) -> usize {
         let conn = &self.conns[peer.0];
         if !conn.open {
@@ -420,7 +426,8 @@ impl World {
                 .wants_frames(conn.id)
     }
 
-    /// Excuses a peer's silence, as the runtime does while a sign of life may be unread.
+    /// Tells the keep-alive check not to count a connection's silence, as the real runtime does
+    /// while the socket may hold unread data.
     pub fn excuse(&mut self, peer: Peer) {
         let conn = &self.conns[peer.0];
         self.cores[usize::from(conn.core)]
@@ -441,14 +448,14 @@ impl World {
         &self.shards[shard as usize].wal
     }
 
-    /// Every core has a turn next.
+    /// Schedules an event loop iteration on every core.
     pub fn wake_all(&mut self) {
         for core in &mut self.cores {
             core.awake = true;
         }
     }
 
-    /// Time passes; what is due is carried out.
+    /// Advances the clocks by `ms` and runs the timers that are due.
     pub fn advance(&mut self, ms: u64) {
         self.now.ms += ms;
         self.now.wall_ms += ms;
@@ -464,7 +471,7 @@ impl World {
         }
     }
 
-    /// Time passes in steps, and after each everything happens that can.
+    /// Advances time by `ms` in increments of `step`, running until idle after each.
     pub fn pass(&mut self, ms: u64, step: u64) {
         self.wake_all();
         self.run_until_idle();
@@ -531,7 +538,7 @@ impl World {
         self.wal(shard).pending_writes().len()
     }
 
-    /// Messages on their way between cores.
+    /// Returns the number of messages in transit between cores.
     pub fn mail_len(&self) -> usize {
         self.mail.iter().flatten().map(Vec::len).sum()
     }

@@ -15,11 +15,12 @@ use vela_metadata::Table;
 use super::replay::Replay;
 use super::{Core, Shard, World};
 
-/// Ledger ids that a shard reserves at a start: few, so that test runs use them up.
+/// Number of ledger ids that a shard reserves at startup. Kept small so that tests exhaust the
+/// reservation.
 const RESERVED: u64 = 64;
 
 impl World {
-    /// The broker's account of memory. Its limit outlives a crash.
+    /// Returns the broker's memory account. Its limit is preserved across a crash.
     pub fn account(&self) -> vela_limiter::Account {
         self.account.clone()
     }
@@ -84,7 +85,7 @@ impl World {
         self.crash_and_alter(keep, |_| {});
     }
 
-    /// A crash, after which the broker finds the state of each shard as `alter` leaves it.
+    /// Crashes and restarts the broker, applying `alter` to each shard's recovered state.
     pub fn crash_and_alter(
         &mut self,
         mut keep: impl FnMut(u32, u64) -> Kept,
@@ -130,7 +131,7 @@ impl World {
         self.start(states);
     }
 
-    /// A clean stop and a new start.
+    /// Shuts the broker down cleanly and restarts it.
     pub fn restart(&mut self) {
         for core in 0..self.config.cores {
             self.engine_mut(core).shutdown();
@@ -147,27 +148,27 @@ impl World {
         self.crash(|_, _| Kept::Nothing);
     }
 
-    /// The next write of a shard fails, for good or until [`Self::free_disk`].
+    /// Makes the next write of a shard fail, permanently or until [`Self::free_disk`] is called.
     pub fn fail_disk(&mut self, shard: u32, error: WalError) {
         self.shards[shard as usize].wal.fail_next(error);
     }
 
-    /// The disk of a shard has no room for the next write.
+    /// Makes the next write of a shard fail because the disk is full.
     pub fn fill_disk(&mut self, shard: u32) {
         self.fail_disk(shard, WalError::Full("no space left on device".into()));
     }
 
-    /// There is room again.
+    /// Frees space on a shard's full disk, so that writes succeed again.
     pub fn free_disk(&mut self, shard: u32) {
         self.shards[shard as usize].wal.retry();
     }
 
-    /// Does the disk of a shard refuse writes?
+    /// Returns whether a shard's disk is full and rejects writes.
     pub fn disk_full(&self, shard: u32) -> bool {
         self.shards[shard as usize].wal.space() == Space::Full
     }
 
-    /// The next write of a shard fails for good.
+    /// Makes the next write of a shard fail with a permanent I/O error.
     pub fn break_disk(&mut self, shard: u32) {
         self.shards[shard as usize]
             .wal

@@ -1,4 +1,4 @@
-//! The metadata store of the world, with the compare-and-set rules of the real one.
+//! The simulated metadata store, with the same compare-and-set rules as the real one.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,7 +12,8 @@ use super::World;
 /// A key and its new value.
 type Notification = (String, Option<Bytes>);
 
-/// One core's side of the store: the requests of its turn, and what has arrived for it.
+/// One core's connection to the metadata store: its outgoing requests, and the replies and changes
+/// that have arrived.
 #[derive(Default)]
 pub(super) struct Channel {
     pub(super) requests: Vec<Request>,
@@ -129,12 +130,12 @@ impl World {
             .collect()
     }
 
-    /// Runs until a write reaches the metadata store, which answers it with an error.
+    /// Runs until a write reaches the metadata store, and fails that write with `error`.
     pub fn fail_next_write(&mut self, error: &str) {
         self.end_next_write(WriteError::Failed(error.into()));
     }
 
-    /// The same with an error of any kind.
+    /// Like [`Self::fail_next_write`], with any kind of write error.
     pub fn end_next_write(&mut self, error: WriteError) {
         self.run_except(|step| *step == super::Step::Metadata);
         let Some((core, Request::Write(write))) = self.metadata.requests.pop_front() else {
@@ -164,7 +165,7 @@ impl World {
         }
     }
 
-    /// At most `count` changes arrive at a core.
+    /// Delivers at most `count` pending metadata changes to a core.
     pub(super) fn deliver_changes(&mut self, core: CoreId, count: usize) {
         let changes = &mut self.metadata.changes[usize::from(core)];
         let arrived = changes.drain(..count.min(changes.len()));

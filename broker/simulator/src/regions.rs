@@ -1,4 +1,5 @@
-//! Brokers that replicate to each other: a [`World`] and a real pump for each, and the network between them.
+//! Simulated brokers that replicate to each other: a [`World`] and a real replication sender (pump)
+//! for each region, and the network between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{Receiver, TryRecvError};
@@ -16,23 +17,23 @@ use crate::{Peer, World, WorldConfig};
 
 /// The name of each region's cluster.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
-/// The most bytes that one read or write of a pump moves.
+/// Maximum bytes that one socket read or write of a replication sender transfers.
 const TRANSFER_MAX: usize = 256 << 10;
 
-/// A connection of a pump, to its own broker or to another.
+/// A replication sender's connection, to its own broker or to another region's.
 struct Link {
     to: usize,
     peer: Peer,
     unsent: BytesMut,
-    /// Nothing passes any more, and neither end is told.
+    /// Whether the connection silently drops all data, without either end being notified.
     is_silent: bool,
 }
 
-/// What a crash takes away, besides the engines.
+/// A region's in-memory replication state, which a crash discards along with the engines.
 struct Process {
     pump: Pump,
     links: BTreeMap<LinkId, Link>,
-    /// The open request for work on each core.
+    /// The pending request for replication work on each core.
     feeds: Vec<Receiver<Answer>>,
 }
 
@@ -91,13 +92,14 @@ impl Regions {
         &mut self.worlds[region]
     }
 
-    /// The connections that the pump of `from` has to `to`.
+    /// Returns the connections from the replication sender of region `from` to region `to`.
     pub fn links(&self, from: usize, to: usize) -> Vec<LinkId> {
         let links = self.processes[from].links.iter();
         Vec::from_iter(links.filter(|(_, it)| it.to == to).map(|(id, _)| *id))
     }
 
-    /// Breaks those connections. Both ends notice, and what was under way is lost.
+    /// Resets the replication connections from `from` to `to`. Both ends notice, and data in flight
+    /// is lost.
     pub fn cut(&mut self, from: usize, to: usize) {
         for id in self.links(from, to) {
             self.close(from, id);
@@ -106,7 +108,8 @@ impl Regions {
         }
     }
 
-    /// Those connections pass nothing any more, and only time-outs tell.
+    /// Makes the replication connections from `from` to `to` drop all data silently, so that only
+    /// timeouts detect the failure.
     pub fn silence(&mut self, from: usize, to: usize) {
         for link in self.processes[from].links.values_mut() {
             link.is_silent |= link.to == to;
@@ -122,14 +125,15 @@ impl Regions {
         }
     }
 
-    /// As [`World::crash`]. The other brokers keep their ends of its pump's connections, and still read what has arrived.
+    /// Crashes a region's broker, like [`World::crash`]. The other brokers keep their ends of its
+    /// replication connections open, and still read the data that has arrived.
     pub fn crash(&mut self, region: usize, keep: impl FnMut(u32, u64) -> Kept) {
         let count = self.worlds.len();
         self.worlds[region].crash(keep);
         self.processes[region] = Process::start(&mut self.worlds[region], count);
     }
 
-    /// A broker without data takes the place of this one.
+    /// Replaces a region's broker with a new one that has no data.
     pub fn replace(&mut self, region: usize) {
         let (count, old) = (self.worlds.len(), &self.worlds[region]);
         let config = WorldConfig {
@@ -145,7 +149,7 @@ impl Regions {
         self.worlds.iter_mut().for_each(|it| it.advance(ms));
     }
 
-    /// Time passes in steps, and after each everything happens that can.
+    /// Advances time by `ms` in increments of `step`, running until idle after each.
     pub fn pass(&mut self, ms: u64, step: u64) {
         self.run_until_idle();
         for _ in 0..ms.div_ceil(step) {
@@ -168,7 +172,8 @@ impl Regions {
         panic!("the regions do not come to rest");
     }
 
-    /// One step of one broker, or of one pump, whose sockets may take and give only a part of their bytes.
+    /// Performs one random step of a broker or of a replication sender, whose sockets may transfer
+    /// only part of their bytes.
     pub fn random_step(&mut self, rng: &mut Rng) {
         let region = rng.below(self.worlds.len() as u64) as usize;
         if rng.one_in(4) {
@@ -179,7 +184,8 @@ impl Regions {
         }
     }
 
-    /// Whether anything has happened. The pump is polled only after an event or at its deadline, so a missed wake-up shows.
+    /// Runs a region's replication sender, and returns whether anything happened. The sender is
+    /// polled only after an event or at its deadline, so that a missed wake-up is detected.
     fn step_pump(&mut self, region: usize, mut size: impl FnMut() -> usize) -> bool {
         let mut has_events = self.take_feeds(region);
         for id in Vec::from_iter(self.processes[region].links.keys().copied()) {
@@ -222,7 +228,8 @@ impl Regions {
         has_answers
     }
 
-    /// Moves at most so many bytes each way. Whether the pump was told anything.
+    /// Transfers at most `write` and `read` bytes on a connection. Returns whether the replication
+    /// sender was notified of anything.
     fn transfer(&mut self, region: usize, id: LinkId, write: usize, read: usize) -> bool {
         let (now, Process { pump, links, .. }) =
             (self.worlds[region].now, &mut self.processes[region]);

@@ -1,5 +1,5 @@
-//! Checks that a checkpoint holds the state which the log's records produce, up to its block, and that a topic comes back
-//! from its catalog as they have left it.
+//! Checks that a checkpoint equals the state produced by replaying the log up to its block, and
+//! that a topic reloaded from its catalog file equals its replayed state.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,18 +8,18 @@ use vela_log::catalog::CatalogChange;
 use vela_log::memory::MemoryWal;
 use vela_log::{Record, ShardState, TopicId, TopicState, checkpoint};
 
-/// One shard's log, replayed as far as the last checkpoint. Nothing is packed here.
+/// One shard's log, replayed up to the last checkpoint. All topics are kept fully loaded here.
 #[derive(Clone, Default)]
 pub(super) struct Replay {
     state: ShardState,
-    /// The states that catalogs should have.
+    /// The expected states of the idle topics that are stored in catalog files.
     stored: BTreeMap<TopicId, TopicState>,
-    /// The blocks written since.
+    /// The blocks written since the last checkpoint.
     pub(super) blocks: VecDeque<Block>,
 }
 
 impl Replay {
-    /// Begins with what a start has found in `wal`.
+    /// Creates the replay from the state that startup recovered from `wal`.
     pub(super) fn new(started: &ShardState, wal: &MemoryWal) -> Self {
         let mut state = started.clone();
         wal.load_all(&mut state).expect("catalogs can be read");
@@ -76,7 +76,7 @@ impl Replay {
         }
     }
 
-    /// The state after all blocks, with the stored topics among the others.
+    /// Returns the state after replaying all blocks, including the topics stored in catalog files.
     pub(super) fn latest(&self) -> ShardState {
         let mut all = self.clone();
         all.advance(u64::MAX);
@@ -84,7 +84,7 @@ impl Replay {
         all.state
     }
 
-    /// Panics unless the checkpoint is what a start without any would find.
+    /// Panics unless the checkpoint equals the state that a full replay of the log produces.
     pub(super) fn check(&mut self, bytes: &[u8]) {
         let (seq, state) = checkpoint::decode(bytes).expect("a checkpoint can be read");
         self.advance(seq);

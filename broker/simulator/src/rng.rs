@@ -16,17 +16,17 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Below `n`, which is at least 1.
+    /// Returns a random number below `n`, which must be at least 1.
     pub fn below(&mut self, n: u64) -> u64 {
         ((u128::from(self.next_u64()) * u128::from(n)) >> 64) as u64
     }
 
-    /// From `low` to `high`, both included.
+    /// Returns a random number in `low..=high`.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// True once in `n`.
+    /// Returns `true` with a probability of one in `n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
@@ -59,8 +59,9 @@ pub fn seeds(usual: u64) -> std::ops::Range<u64> {
     from..from + number("VELA_SIM_SEEDS").unwrap_or(count)
 }
 
-/// [`seeds`], the `regressions` that once found a fault, and `fresh` seeds that differ in each run.
-/// Only [`seeds`] unless `VELA_SIM_TIMES` decides their number.
+/// Returns [`seeds`], plus the `regressions` seeds that once found a bug and `fresh` seeds that
+/// differ in each run. The extra seeds are added only if `VELA_SIM_TIMES` determines the number of
+/// seeds.
 pub fn seeds_with_fresh(usual: u64, regressions: &[u64], fresh: u64) -> Vec<u64> {
     let mut all = Vec::from_iter(seeds(usual));
     let is_set = |name| number(name).is_some();

@@ -1,4 +1,5 @@
-//! What tests do to a [`World`] again and again: set it up, change its settings and policies, and read its statistics.
+//! Common test helpers for a [`World`]: setting it up, changing its settings and policies, and
+//! reading its statistics.
 
 use std::sync::Arc;
 
@@ -53,7 +54,8 @@ impl World {
         World::new(config)
     }
 
-    /// Adds the name of a topic on core `home`, and a client of core 0.
+    /// Returns the world together with the name of a topic on core `home` and a client connected to
+    /// core 0.
     pub fn with_client(mut self, home: CoreId) -> (World, String, Client) {
         let topic = self.topic_on(home, "t");
         let client = Client::connect(&mut self, 0);
@@ -88,7 +90,7 @@ impl World {
         self.run_until_idle();
     }
 
-    /// Runs until only steps are left that `held` holds back.
+    /// Runs steps until only those for which `held` returns `true` are left.
     pub fn run_except(&mut self, held: impl Fn(&Step) -> bool) {
         for _ in 0..1_000_000 {
             let Some(step) = self.steps().into_iter().find(|step| !held(step)) else {
@@ -130,20 +132,23 @@ impl World {
         assert!(matches!(answer, Some(Answer::Done)), "{answer:?}");
     }
 
-    /// What the records of the log say about a topic, without asking the engine. It needs [`WorldConfig::audits`].
+    /// Returns a topic's state as replayed from the log, without asking the engine. Requires
+    /// [`WorldConfig::audits`].
     pub fn logged(&self, topic: &str) -> TopicState {
         self.logged_beside(topic)
             .find(|it| it.name == topic)
             .unwrap()
     }
 
-    /// The same about all topics of its shard, and their compacted views.
+    /// Returns the replayed state of all topics in the same shard as `topic`, including their
+    /// compacted views.
     pub fn logged_beside(&self, topic: &str) -> impl Iterator<Item = TopicState> {
         let shard = self.shards[self.home(topic).1 as usize].replay.latest();
         shard.topics.into_values()
     }
 
-    /// The lapses of all cores with this cause.
+    /// Returns how often, on all cores together, the guarantee `lapse` was given up at a resource
+    /// limit.
     pub fn lapses(&self, lapse: Lapse) -> u64 {
         let stats = self.cores.iter().map(|core| core.engine.stats());
         stats.map(|it| it.counters.lapses.count(lapse)).sum()

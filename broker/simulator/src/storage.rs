@@ -1,4 +1,5 @@
-//! The disks of the world. The real driver gives them work, and each write, read and checkpoint completes in a step.
+//! The simulated disks. The real driver submits work to them, and each write, read and checkpoint
+//! completes in its own simulation step.
 
 mod handover;
 
@@ -17,7 +18,7 @@ use vela_log::wal::{Offloadable, Segment, Space, Wal, WalError, WalEvent};
 use super::replay::Replay;
 use super::{Fault, Step, World, WorldConfig};
 
-/// The world's side of a shard's log.
+/// The simulator's side of a shard's log.
 pub(super) struct Shard {
     pub(super) wal: MemoryWal,
     state: Rc<WalState>,
@@ -26,14 +27,14 @@ pub(super) struct Shard {
     moving: Option<(CoreId, MovingShard<SimulatedWal>)>,
 }
 
-/// What the world learns from the calls that the driver makes on a log.
+/// The state that the simulator observes from the driver's calls on a log.
 #[derive(Default)]
 struct WalState {
     reads: Cell<usize>,
     checkpoint: Cell<bool>,
     /// The log has failed permanently.
     failed: Cell<bool>,
-    /// Segments dropped since the world last counted them.
+    /// The number of log segments deleted since the simulator last collected this count.
     dropped: Cell<u64>,
     offloadable: RefCell<Offloadable>,
 }
@@ -49,7 +50,8 @@ impl Shard {
     }
 }
 
-/// As in the runtime, a log takes all that its shard may have in flight.
+/// Returns the options for a simulated log. As in the real runtime, the log accepts all bytes that
+/// its shard may have in flight.
 pub(super) fn wal_options(config: &WorldConfig) -> MemoryOptions {
     let in_flight = match config.fault {
         Fault::ReceiptBeforeSync => usize::MAX / 2,
@@ -86,7 +88,8 @@ impl Wal for SimulatedWal {
     }
 
     fn read(&mut self, token: u64, seq: u64) -> Result<(), WalError> {
-        // The tests are to find the planted fault by the messages that it loses, not by the driver's invariants.
+        // Fail the read quietly: the tests must detect the injected fault by the messages that it
+        // loses, not by the driver's invariants.
         if self.reported_early.is_some() && seq > self.wal.committed() {
             return Err(WalError::Unavailable("not written yet".into()));
         }
@@ -155,7 +158,7 @@ impl Wal for SimulatedWal {
 }
 
 impl World {
-    /// What the shard has last told its log about offloading.
+    /// Returns the files that the shard last reported to its log as ready for offloading.
     pub fn offloadable(&self, shard: u32) -> Offloadable {
         self.shards[shard as usize]
             .state
@@ -202,7 +205,7 @@ impl World {
         steps.extend((!self.metadata.requests.is_empty()).then_some(Step::Metadata));
     }
 
-    /// The driver of a core carries out the storage effects of its turn.
+    /// Lets a core's driver carry out the storage effects of the core's event loop iteration.
     pub(super) fn drive_storage(&mut self, index: CoreId) {
         let core = &mut self.cores[usize::from(index)];
         let effects = core.engine.effects();
@@ -226,7 +229,8 @@ impl World {
         if !worked {
             return;
         }
-        // As in the runtime, another turn follows: a request that is refused at once has left its effects.
+        // As in the real runtime, run another iteration: a request that was rejected immediately
+        // has left effects to process.
         core.awake = true;
         let requests = core.driver.metadata.transport.requests.drain(..);
         let requests = requests.map(|request| (index, request));
@@ -237,11 +241,12 @@ impl World {
         self.poll_storage(index);
     }
 
-    /// Has the owner of a shard begin to move it to core `to`. The shard drains in that core's turns, and reaches its
+    /// Starts moving a shard to core `to`. The shard drains on its current core, and reaches the
     /// new core with [`Step::Arrive`].
     ///
     /// # Errors
-    /// The engine's refusal: the shard is moving already, its log is stuck, or there is no such core.
+    /// The engine rejects the move: the shard is already moving, its log is stuck, or there is no
+    /// such core.
     pub fn move_shard(&mut self, shard: u32, to: CoreId) -> Result<(), String> {
         let now = self.now;
         self.engine_mut(self.routing.owner(shard))
@@ -262,7 +267,8 @@ impl World {
         core.awake |= core.driver.poll(&mut core.engine, self.now);
     }
 
-    /// Does what the waker of a log does, and lets its core take the events.
+    /// Marks a shard's log as ready, as its waker would, and lets its core process the log's
+    /// events.
     fn wake_log(&mut self, shard: u32) {
         let core = self.routing.owner(shard);
         self.cores[usize::from(core)].driver.logs.mark_ready(shard);

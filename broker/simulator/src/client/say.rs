@@ -15,7 +15,7 @@ pub fn connect() -> BaseCommand {
     connect_as("test")
 }
 
-/// CONNECT with a token, of a client that answers challenges.
+/// Builds a CONNECT with a token, for a client that supports authentication refresh.
 pub fn connect_with(token: &str) -> BaseCommand {
     let mut command = connect();
     let connect = command.connect.as_mut().unwrap();
@@ -298,7 +298,7 @@ pub fn layout(session_id: u64, topic: &str) -> BaseCommand {
     }
 }
 
-/// Joins a group of stream consumers.
+/// Builds the command that joins a group of stream consumers of a scalable topic.
 pub fn join_group(
     request_id: u64,
     id: u64,
@@ -319,7 +319,8 @@ pub fn join_group(
     }
 }
 
-/// What a stream consumer says that shares a segment with these buckets.
+/// Builds the Key_Shared metadata of a stream consumer that shares a segment with these entry
+/// buckets.
 pub fn buckets(hash_ranges: Vec<proto::IntRange>) -> proto::KeySharedMeta {
     proto::KeySharedMeta {
         key_shared_mode: proto::KeySharedMode::Sticky as i32,
@@ -360,7 +361,7 @@ pub fn get_or_create_schema(
     }
 }
 
-/// A whole SEND frame; a batch if `batch` is given.
+/// Builds a complete SEND frame, which is a batch if `batch` is given.
 pub fn send(
     producer: u64,
     sequence_id: u64,
@@ -371,7 +372,7 @@ pub fn send(
     send_keyed(producer, sequence_id, batch, publish_time, None, payload)
 }
 
-/// The same with a partition key.
+/// Like [`send`], with a partition key.
 pub fn send_keyed(
     producer: u64,
     sequence_id: u64,
@@ -423,7 +424,7 @@ pub fn send_frame(
     out
 }
 
-/// The bytes of a command.
+/// Encodes a command as a frame.
 pub fn bytes(command: &BaseCommand) -> BytesMut {
     let mut out = BytesMut::new();
     encode::command(command, &mut out);

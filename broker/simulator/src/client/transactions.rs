@@ -68,7 +68,7 @@ pub fn end(txn: Txn, commit: bool) -> BaseCommand {
     }
 }
 
-/// A whole SEND frame.
+/// Builds a complete SEND frame for a message in a transaction.
 pub fn send(txn: Txn, producer: u64, publish_time: u64, text: &str) -> BytesMut {
     let (txnid_most_bits, txnid_least_bits) = (Some(txn.0), Some(txn.1));
     let metadata = proto::MessageMetadata {
@@ -94,7 +94,7 @@ pub fn ack(txn: Txn, consumer: u64, id: proto::MessageIdData) -> BaseCommand {
     command
 }
 
-/// The transaction that NEW_TXN has opened.
+/// Returns the transaction id from a NEW_TXN_RESPONSE.
 pub fn opened(answer: &BaseCommand) -> Txn {
     let answer = answer.new_txn_response.as_ref().unwrap();
     (
@@ -103,7 +103,7 @@ pub fn opened(answer: &BaseCommand) -> Txn {
     )
 }
 
-/// The error in an answer of any kind that a transaction can get.
+/// Returns the error code, if any, of any kind of response to a transactional command.
 pub fn error(answer: &BaseCommand) -> Option<ServerError> {
     let errors = [
         answer.new_txn_response.as_ref().and_then(|it| it.error),

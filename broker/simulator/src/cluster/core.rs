@@ -23,7 +23,7 @@ use super::process::{PORT, Process, service};
 use super::sockets::Accepted;
 use super::storage::{Channel, WatchedWal};
 
-/// What other threads ask of a core.
+/// A command from another thread to a simulated core.
 pub(super) enum Order {
     Map(Arc<ClusterMap>),
     Beat(u64),
@@ -42,7 +42,7 @@ pub(super) struct Core {
     outbox: Outbox,
     ready: Arc<ShardSet>,
     connections: Vec<(ConnId, Accepted)>,
-    /// The times at which it is going to be woken.
+    /// The times for which a wake-up of this core is scheduled.
     alarms: BTreeSet<u64>,
 }
 
@@ -72,7 +72,7 @@ impl Core {
         }
     }
 
-    /// Has a turn whenever it is woken.
+    /// Runs one event loop iteration each time the core is woken.
     pub(super) async fn run(mut self) {
         let turn = poll_fn(|cx| {
             let link = &self.process.link;
@@ -92,7 +92,8 @@ impl Core {
         turn.await;
     }
 
-    /// True if the next turn must not wait for an event.
+    /// Runs one event loop iteration. Returns `true` if the next one must run without waiting for
+    /// an event.
     fn turn(&mut self, now: Now) -> bool {
         let orders = self.process.cores[usize::from(self.number)].orders.take();
         orders.into_iter().for_each(|order| self.obey(order, now));
@@ -154,7 +155,8 @@ impl Core {
                 metadata.borrow_mut().insert(key, value);
             }
             Order::Attach(loaded) => self.attach(*loaded, now),
-            // The node repeats an order that comes too early or too late.
+            // Ignore a refusal: the cluster node repeats a release command that came too early or
+            // too late.
             Order::Release(shard, to) => drop(engine.release(shard, to, now)),
             Order::Mail(from, batch) => engine.mail(from, batch, now),
             Order::Accept(socket) => {

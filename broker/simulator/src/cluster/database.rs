@@ -1,4 +1,5 @@
-//! The stores of `journalUrl`, and the faults that are planted in the switch between one and the bucket.
+//! Simulates the separate stores named by `journalUrl`, and injects faults into the journal's
+//! switch between such a store and the bucket.
 
 use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
@@ -11,10 +12,10 @@ use vela_cluster::format::{JournalObject, parse_journal_name};
 use super::{Link, Planted, Servers};
 use crate::bucket::Store;
 
-/// How the URL of a database begins. Any other one names a bucket.
+/// The URL prefix of a simulated database. Any other URL names a bucket.
 pub const DATABASE: &str = "database";
 
-/// A link's requests to another store than the storage.
+/// Sends a link's requests to a separate journal store instead of the main bucket.
 pub(super) struct Other<'a>(pub(super) &'a Link);
 
 impl Other<'_> {
@@ -106,7 +107,8 @@ impl Other<'_> {
     }
 }
 
-/// Acts out a fault of the switch on a write to the bucket. True if the write is to be answered as done at once.
+/// Injects a planted fault into a bucket write that switches the journal's store. Returns `true` if
+/// the write must be reported as successful immediately.
 pub(super) fn plant(servers: &Rc<Servers>, name: &str, data: &mut Bytes) -> bool {
     if servers.planted == Planted::None || parse_journal_name(name).is_none() {
         return false;

@@ -13,14 +13,14 @@ use vela_cluster::store::{Check, Entry, Lease, Op, StoreError, TRANSACTION_OPS_M
 use super::postgres::Postgres;
 use super::{Link, Planted, Servers};
 
-/// A key's value and what etcd knows about it.
+/// A key's value and its etcd metadata.
 #[derive(Clone, Debug)]
 pub struct Value {
     pub bytes: Bytes,
-    /// The revisions of its creation and of its last change.
+    /// The revisions at which the key was created and last changed.
     pub created: u64,
     pub changed: u64,
-    /// How often it was set.
+    /// The number of times the key was set.
     pub version: u64,
     pub lease: Option<Lease>,
 }
@@ -31,27 +31,27 @@ pub struct State {
     pub revision: u64,
     /// The changes of each revision that is not compacted.
     pub history: BTreeMap<u64, Vec<Entry>>,
-    /// The revisions up to this one are gone.
+    /// The revision up to which the history is compacted.
     compacted: u64,
-    /// Each with its duration and its end, milliseconds.
+    /// The duration and expiry time of each lease, in milliseconds.
     pub(super) leases: BTreeMap<Lease, (u64, u64)>,
-    /// The last lease.
+    /// The id of the most recently granted lease.
     pub granted: Lease,
-    /// Until then nobody gets an answer.
+    /// The store is unavailable until this time.
     pub away_until: u64,
-    /// Its quota is used up, so it sets no key.
+    /// Whether the storage quota is exhausted, so that all puts are rejected.
     pub is_full: bool,
-    /// As in PostgreSQL, a watch has only the last state of each key that has changed.
+    /// Whether watches report only the last state of each changed key, as with PostgreSQL.
     pub(super) merges: bool,
     /// Set if the store behaves as PostgreSQL does.
     pub postgres: Option<Postgres>,
     watchers: Vec<Waker>,
-    /// How often another etcd has taken its place, which breaks all watches.
+    /// The number of times this etcd was replaced by another. A replacement breaks all watches.
     pub(super) replacements: u64,
 }
 
 impl State {
-    /// The record under a key.
+    /// Decodes the protobuf record stored under a key.
     pub fn record<M: Message + Default>(&self, key: &str) -> Option<M> {
         Some(M::decode(self.keys.get(key)?.bytes.clone()).unwrap())
     }
@@ -75,7 +75,7 @@ impl State {
         (found.map(entry).collect(), self.revision)
     }
 
-    /// Makes changes as one revision. Returns the revision of the store, and what has changed.
+    /// Applies `ops` as one revision. Returns the store's revision and the changed entries.
     pub(super) fn apply(&mut self, ops: Vec<Op>) -> (u64, Vec<Entry>) {
         let (revision, mut entries) = (self.revision + 1, Vec::new());
         let before = Vec::from_iter(ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| {
@@ -114,7 +114,8 @@ impl State {
         (self.revision, entries)
     }
 
-    /// Another etcd answers at this address from now on. Its leases have other ids.
+    /// Replaces this etcd with `other` at the same address. New leases get ids that were not used
+    /// before.
     pub(super) fn replace(&mut self, other: Self) {
         self.stir();
         *self = Self {
@@ -126,12 +127,13 @@ impl State {
         };
     }
 
-    /// Lets the watches look at their connections.
+    /// Wakes all watches, so that they check their connections.
     pub fn stir(&mut self) {
         self.watchers.drain(..).for_each(Waker::wake);
     }
 
-    /// Somebody changes a key of another prefix, and the history up to there is dropped.
+    /// Simulates a change to a key under another prefix, followed by a compaction of the history up
+    /// to that revision.
     pub fn compact(&mut self) {
         self.revision += 1;
         self.compacted = self.revision;
@@ -180,7 +182,8 @@ impl Servers {
         self.change(ops);
     }
 
-    /// Lets a lease run for its whole duration from a time on. False if it has ended.
+    /// Renews a lease for its full duration, starting at `from`. Returns `false` if the lease has
+    /// expired.
     fn prolong(self: &Rc<Self>, lease: Lease, from: u64) -> bool {
         let mut etcd = self.etcd.borrow_mut();
         let Some((duration, end)) = etcd.leases.get_mut(&lease) else {
@@ -199,7 +202,8 @@ impl Servers {
         true
     }
 
-    /// etcd answers nobody for a time. If it has lost its leader, the next one gives all leases their whole duration.
+    /// Makes etcd unavailable for `ms`. With `keeps_leases`, simulates a leader election, after
+    /// which all leases restart with their full duration.
     pub fn take_etcd_away(self: &Rc<Self>, ms: u64, keeps_leases: bool) {
         let mut etcd = self.etcd.borrow_mut();
         etcd.away_until = etcd.away_until.max(self.now() + ms);
@@ -212,7 +216,8 @@ impl Servers {
     }
 }
 
-/// What etcd refuses of any client.
+/// Asserts the limits that etcd imposes on every transaction: no duplicate keys, and a maximum
+/// number of operations.
 pub(super) fn check_transaction(checks: &[Check], ops: &[Op]) {
     let keys = ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key);
     assert_eq!(keys.collect::<BTreeSet<_>>().len(), ops.len(), "{ops:?}");
@@ -245,7 +250,7 @@ impl Link {
         answer.ok_or_else(no_answer)
     }
 
-    /// A request that only the server to which the link is bound carries out.
+    /// Sends a request that succeeds only on the metadata server to which this link is bound.
     async fn ask_bound<T: 'static>(
         &self,
         is_write: bool,
@@ -310,7 +315,8 @@ impl CoordinationStore for Link {
             servers.await_poll().await;
             let (changes, upto) = {
                 let etcd = servers.etcd.borrow();
-                // The revision of a compaction has no change of this prefix.
+                // The compaction's own revision has no change under this prefix, so only earlier
+                // revisions are lost.
                 if from < etcd.compacted {
                     return StoreError::Compacted;
                 }

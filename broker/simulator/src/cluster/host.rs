@@ -31,7 +31,8 @@ use crate::isolated::{AnyBytes, Isolated};
 
 pub(super) type SimulatedHost = Isolated<ProcessParts>;
 
-/// The control plane wants futures that can be sent, and the simulation has one thread.
+/// The parts of a simulated process that its control plane uses. The control plane needs `Send`
+/// futures, so the single-threaded process is held in a `SendWrapper`.
 pub(super) struct ProcessParts {
     process: SendWrapper<Weak<Process>>,
     settings: Arc<Settings>,
@@ -60,7 +61,7 @@ impl SimulatedHost {
         SendWrapper::new(Box::pin(work(self.process())))
     }
 
-    /// `None` is a conflict.
+    /// Sends a request to the metadata store. Returns `Ok(None)` on a version conflict.
     async fn metadata(&self, request: MetadataRequest) -> Result<Option<MetadataReply>> {
         let ((sender, reply), deadline_ms) = (oneshot::channel(), self.now_ms() + TIMEOUT_MS);
         self.process()

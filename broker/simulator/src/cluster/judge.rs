@@ -1,6 +1,8 @@
-//! What must hold of etcd and the bucket after every change, whatever the brokers have in memory.
+//! Checks the invariants of etcd and the bucket after every change, independently of the brokers'
+//! in-memory state.
 //!
-//! The journals are read here with code of their own, so a fault of the take-over does not hide itself.
+//! The journals are parsed by separate code here, so that a bug in the takeover code cannot hide
+//! itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -20,7 +22,7 @@ use vela_log::sorted::complete;
 use super::Servers;
 use crate::bucket;
 
-/// An object of a journal.
+/// A decoded object of a broker's journal.
 struct Object {
     is_fence: bool,
     manifests: Vec<Manifest>,
@@ -43,7 +45,8 @@ impl Object {
 
 type Objects = BTreeMap<(BrokerId, u64), Object>;
 
-/// The objects of a broker from `first` on, up to a fence or a free number.
+/// Returns a broker's consecutive journal objects from number `first` up to a fence or a missing
+/// number.
 fn chain(all: &Objects, broker: BrokerId, first: u64) -> impl Iterator<Item = (u64, &Object)> {
     let numbered = (first..).zip(all.range((broker, first)..));
     numbered.map_while(move |(number, (place, it))| {
@@ -51,39 +54,42 @@ fn chain(all: &Objects, broker: BrokerId, first: u64) -> impl Iterator<Item = (u
     })
 }
 
-/// An object or a row that a take-over would use now.
+/// A journal object or database row that a takeover would read now.
 struct Part<'a> {
     object: &'a Object,
-    /// Its manifests count.
+    /// Whether the object's shard manifests are valid for recovery.
     is_newest: bool,
-    /// Its broker can no longer abandon it.
+    /// Whether the broker can no longer abandon the object.
     is_final: bool,
 }
 
 #[derive(Default)]
 pub struct Books {
-    /// Nothing is noted or checked: a test damages and repairs the stores, and judges by what clients get.
+    /// Whether recording and checking are disabled, because a test damages and repairs the stores
+    /// and checks only what clients receive.
     pub is_closed: bool,
-    /// A test has set etcd back, so its records need not lead to every committed block.
+    /// Whether a test has rolled etcd back, so that its records need not lead to every committed
+    /// block.
     pub is_etcd_behind: bool,
     /// The committed blocks of each shard, from number 1 on.
     pub(super) blocks: BTreeMap<u32, Vec<Bytes>>,
     /// The objects of the journals that are in the bucket.
     journals: Objects,
-    /// Those in the database.
+    /// The journal objects that are rows in the database.
     rows: Objects,
-    /// The number of the fence at the end of each journal that has no record any more.
+    /// For each journal whose etcd record was deleted, the number of the fence object at its end.
     pub(super) ends: BTreeMap<BrokerId, u64>,
-    /// The files that each shard needed when it got its owner.
+    /// The files that each shard needed when it was loaded by its current owner.
     loaded: BTreeMap<u32, BTreeSet<File>>,
     pub(super) points: super::points::Points,
-    /// The bucket as requests have left it.
+    /// The bucket's contents as written by requests, without any tampering by the test.
     pub(super) written: BTreeMap<String, Bytes>,
-    /// The objects that brokers get damaged, or not at all. The checks go on seeing them as they were.
+    /// The objects that brokers see as damaged (`Some`) or missing (`None`). The checks still see
+    /// the originals.
     pub altered: BTreeMap<String, Option<Bytes>>,
-    /// The key and the value of each intent that was ever stored.
+    /// The key and value of every stored intent (record of a multi-step admin operation) so far.
     pub intents: Vec<(String, Bytes)>,
-    /// How often things have happened, so that a test can tell whether it has tried them.
+    /// Counts of notable events, so that a test can verify that it has exercised them.
     pub counts: BTreeMap<&'static str, u64>,
 }
 
@@ -113,7 +119,8 @@ impl Books {
         parts
     }
 
-    /// The detour in the last object before this one.
+    /// Returns the detour (the journal's use of a database) recorded in the broker's last journal
+    /// object before `number`.
     fn detour_before(&self, (broker, number): (BrokerId, u64)) -> Option<Detour> {
         let (_, object) = self
             .journals
@@ -135,7 +142,7 @@ impl Books {
     }
 }
 
-/// The shard and the file that an object is a part of.
+/// Parses an object's name into the shard and the file that it belongs to.
 pub(super) fn parse_file(name: &str) -> Option<(u32, File)> {
     let shard = name
         .strip_prefix("shards/")?
@@ -173,7 +180,8 @@ impl Servers {
         self.journal_record(broker).is_none_or(|it| it.taken)
     }
 
-    /// The newest manifest of a shard, and the blocks after it. They must reach the last committed block.
+    /// Returns a shard's newest manifest and the blocks after it, and asserts that they reach the
+    /// last committed block.
     fn stored(&self, shard: u32) -> (Manifest, Vec<Bytes>) {
         let record = self.shard_record(shard);
         let first = self.journal_record(record.owner).map(|it| it.first);
@@ -217,7 +225,8 @@ impl Servers {
         (Manifest { shard, ..manifest }, blocks)
     }
 
-    /// Recovers a shard, and checks that the bucket has what it needs. Returns the files that it knows.
+    /// Recovers a shard, and asserts that the bucket has every file it needs. Returns the files
+    /// that the shard references.
     pub(super) fn recover(&self, shard: u32) -> BTreeSet<File> {
         let (manifest, blocks) = self.stored(shard);
         let (mut known, segments) = self
@@ -227,7 +236,8 @@ impl Servers {
         known
     }
 
-    /// The files that a manifest and the blocks after it need, and all its segments; or what is lost.
+    /// Loads a manifest and the blocks after it. Returns the files that they need and all log
+    /// segments, or a description of the lost data.
     pub(super) fn load(
         &self,
         manifest: &Manifest,
@@ -269,7 +279,8 @@ impl Servers {
         Ok((needed, recovered.segments))
     }
 
-    /// A log has told its engine that these blocks are committed.
+    /// Records blocks that a shard's log has reported as committed, and checks that they are
+    /// recoverable.
     pub(super) fn note_committed(&self, shard: u32, blocks: impl Iterator<Item = (u64, Bytes)>) {
         if !self.is_judged() {
             return;
@@ -288,7 +299,8 @@ impl Servers {
         }
         if let Some((shard, File::Segment(first, last))) = parse_file(name) {
             let mut content = vela_backup::object::decode(name, 0, data).unwrap();
-            // The rows of an open detour may be committed before a log has told its engine.
+            // While the journal is written to the database, rows may be committed before the
+            // shard's log reports them to its engine.
             let (manifest, stored) = self.stored(shard);
             for (seq, block) in (manifest.last + 1..=last).zip(&stored) {
                 self.books.borrow_mut().note_block(shard, seq, block);
@@ -343,13 +355,14 @@ impl Servers {
         shards.into_iter().for_each(|it| drop(self.recover(it)));
     }
 
-    /// etcd is about to make a change.
+    /// Checks the invariants before etcd applies a change.
     pub(super) fn check_change(&self, op: &Op) {
         if !self.is_judged() {
             return;
         }
         let (Op::Put(key, ..) | Op::Delete(key)) = op;
-        // What the journal has by now must outlast the change.
+        // Record the blocks that the journal has so far; they must still be recoverable after the
+        // change.
         if let Some(shard) = number_in(key, SHARDS) {
             self.stored(shard as u32);
         }
@@ -404,7 +417,8 @@ impl Servers {
         shards.into_iter().for_each(|it| drop(self.stored(it)));
     }
 
-    /// Whether a journal has a detour before the object with this name.
+    /// Returns whether the journal was using a database (a detour) before the object with this
+    /// name.
     pub(super) fn has_detour(&self, name: &str) -> bool {
         parse_journal_name(name).is_some_and(|it| self.books.borrow().detour_before(it).is_some())
     }
@@ -433,8 +447,8 @@ impl Servers {
         }
     }
 
-    /// The objects that nothing needs, other than fences. Files of tables that the present owner has had may be waiting
-    /// for a checkpoint, and do not count.
+    /// Returns the objects that nothing needs, excluding fences. Table files that the current owner
+    /// has used are excluded, since their deletion may be waiting for a checkpoint.
     pub fn orphans(&self, shards: u32) -> Vec<String> {
         let mut orphans = Vec::new();
         for shard in 0..shards {
@@ -449,7 +463,7 @@ impl Servers {
             };
             let names = self.names(&format!("shards/{shard:04}"));
             let mut own = Vec::from_iter(names.into_iter().filter(is_orphan));
-            // One stays for a repair.
+            // One old checkpoint is deliberately kept for repairs.
             if let Some(spared) = own.iter().rposition(|it| it.contains(".checkpoint.")) {
                 own.remove(spared);
             }

@@ -1,5 +1,6 @@
-//! A whole cluster in virtual time, from a seed: brokers with the real node, files, logs, drivers, engines and control plane, one bucket
-//! and one etcd. What the stores must keep is checked after each change of them, in [`judge`].
+//! A deterministic simulation of a whole cluster in virtual time: brokers with the real node,
+//! files, logs, drivers, engines and control plane, one bucket and one etcd. The stores' invariants
+//! are checked after each change, in [`judge`].
 
 mod core;
 mod database;
@@ -31,75 +32,81 @@ pub use self::restore::{Remains, Spare};
 pub use self::sockets::{Connection, Nothing};
 use self::threads::Threads;
 
-/// A fault that the checks have to find. Each is in the simulated servers, and acts as that fault in a broker would.
+/// An injected fault that the checks must detect. Each is implemented in the simulated servers, and
+/// has the same effect as the corresponding bug in a broker.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum Planted {
     #[default]
     None,
-    /// A checkpoint is deleted as soon as the next one is uploaded, before a manifest names that one.
+    /// A checkpoint is deleted as soon as the next one is uploaded, before a manifest refers to the
+    /// new one.
     DeletionBeforeCommit,
     /// A file is deleted as soon as the newest restore point does not need it.
     DeletionBeforeExpiry,
     /// The fence at the end of a journal is deleted with the other objects.
     SweptFence,
-    /// An object is replaced although it was only to be created.
+    /// A create-only write overwrites an existing object.
     UnguardedObject,
-    /// The record of a shard is replaced whatever its revision.
+    /// A shard's record in etcd is replaced without checking its revision.
     UnguardedRecord,
-    /// Brokers do not notice that another server of PostgreSQL answers.
+    /// Brokers do not notice that a different PostgreSQL server is responding.
     UnverifiedServer,
-    /// An object of a journal counts as stored when the next one is.
+    /// A journal object counts as stored as soon as the next one is stored.
     ReceiptBeyondGap,
-    /// The object that closes a detour counts as stored although there is a fence.
+    /// The object that switches the journal from the database back to the bucket counts as stored
+    /// although a fence is in its place.
     UnguardedSwitch,
-    /// It lets all rows go, before their blocks are in segments.
+    /// The switch back to the bucket releases all database rows before their blocks are uploaded as
+    /// segments.
     SwitchWithoutUpload,
-    /// Rows are committed while the object that opens their detour is on its way.
+    /// Database rows are committed while the object that switches the journal to the database is
+    /// still being uploaded.
     ReceiptBeforeSwitch,
     /// Admin calls do not wait for each other.
     NoLock,
-    /// A segment is sealed only when its broker hears of the new layout.
+    /// A scalable topic's segment is sealed only after its broker receives the new layout.
     RecordBeforeSeal,
-    /// The subscriptions of a scalable topic outlast it.
+    /// The subscription keys of a scalable topic survive the topic's deletion.
     KeyLeftByDeletion,
-    /// A step reaches another broker's shard after its call has ended.
+    /// A step of an admin call reaches another broker's shard after the call has ended.
     UnfencedStep,
 }
 
-/// How a cluster is set up.
+/// The configuration of a simulated cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
     pub brokers: usize,
     pub cores: CoreId,
-    /// What the cluster is made with.
+    /// The storage format that the cluster is created with.
     pub format: vela_log::Format,
-    /// Each broker gives it its name.
+    /// The cluster node configuration. Each broker fills in its own name.
     pub node: vela_cluster::Config,
-    /// Its URL is the first `journalUrl` of all machines.
+    /// The configuration of the separate journal store. Its URL is the initial `journalUrl` of all
+    /// machines.
     pub detour: Option<vela_cluster::DetourConfig>,
     pub points: vela_cluster::points::Schedule,
     pub shard: ShardConfig,
     pub settings: Settings,
     /// The settings of the control plane, if its periodic jobs are to run.
     pub jobs: Option<Arc<vela_config::Settings>>,
-    /// A request takes up to so long in each direction.
+    /// The maximum one-way latency of a request, in milliseconds.
     pub latency_ms: u64,
     pub planted: Planted,
 }
 
-/// A machine, which starts its broker again whenever that has ended.
+/// A simulated machine, which restarts its broker process whenever that exits.
 pub struct Machine {
     pub name: String,
     pub cuts: Rc<Cuts>,
     /// No process starts before this time.
     pub down_until: Cell<u64>,
-    /// That of the next process.
+    /// The `journalUrl` for the next broker process on this machine.
     pub journal_url: RefCell<String>,
     process: RefCell<Option<Rc<Process>>>,
 }
 
 impl Machine {
-    /// Its broker, if one is running.
+    /// Returns the machine's broker process, if one is running.
     pub fn process(&self) -> Option<Rc<Process>> {
         self.process.borrow().clone().filter(|it| !it.is_dead())
     }
@@ -113,7 +120,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Its brokers start when time passes.
+    /// Creates a simulated cluster. The brokers start once time advances.
     pub fn new(seed: u64, config: ClusterConfig) -> Rc<Self> {
         let machine = |number| Machine {
             name: format!("broker-{number}"),
@@ -134,7 +141,7 @@ impl Cluster {
         })
     }
 
-    /// Runs a client.
+    /// Spawns a client task.
     pub fn spawn(&self, work: impl Future<Output = ()> + 'static) {
         self.threads.spawn(&Arc::default(), work);
     }
@@ -175,7 +182,7 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass.
+    /// Advances virtual time by `ms`, running all brokers and clients.
     pub fn pass(&self, ms: u64) {
         let until = self.servers.now() + ms;
         loop {
@@ -187,7 +194,8 @@ impl Cluster {
         }
     }
 
-    /// Lets time pass until something holds. False if it does not within `ms`.
+    /// Advances virtual time until `holds` returns `true`. Returns `false` if that does not happen
+    /// within `ms`.
     pub fn pass_until(&self, ms: u64, mut holds: impl FnMut() -> bool) -> bool {
         let (start, mut step) = (self.servers.now(), 50);
         while !holds() {
@@ -212,7 +220,7 @@ impl Cluster {
         (0..self.config.node.shards).for_each(|shard| drop(self.servers.recover(shard)));
     }
 
-    /// Ends all brokers and clients, which refer to the cluster.
+    /// Stops all brokers and clients, which breaks their reference cycles with the cluster.
     pub fn end(&self) {
         self.processes().for_each(|it| it.kill());
         self.threads.clear();

@@ -1,5 +1,5 @@
-//! The way from a process to the bucket and to etcd. A request's effect and its answer are two steps, and either may be
-//! late or lost.
+//! The simulated network between a broker process and the bucket and etcd. A request's effect and
+//! its response are separate steps, and either may be late or lost.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,23 +14,25 @@ use super::database::{self, Other};
 use super::{Planted, Process, etcd, judge};
 use crate::bucket::{self, EPOCH_MS, Route, Store};
 
-/// When a request without an answer is given up, at the latest.
+/// Maximum time until a request without a response fails, in milliseconds.
 const TIMEOUT_MS: u64 = 2000;
-/// A request that was given up takes effect within this time, if at all. It is longer than a new owner waits to sweep.
+/// A request that has timed out takes effect within this many milliseconds, if at all. This is
+/// longer than a shard's new owner waits before it deletes orphaned objects.
 const LATE_MS: u64 = 90_000;
 
-/// The bucket, etcd, and what the checks know about them.
+/// The simulated bucket and etcd, and the state of the invariant checks on them.
 pub struct Servers {
-    /// The objects, the time, the random numbers, and how often requests fail.
+    /// The object store, which also holds the virtual clock, the random number generator and the
+    /// fault rate.
     pub store: Rc<Store>,
     pub etcd: RefCell<etcd::State>,
     pub books: RefCell<judge::Books>,
-    /// A request takes up to so long in each direction.
+    /// The maximum one-way latency of a request, in milliseconds.
     pub latency_ms: u64,
     pub planted: Planted,
     /// When the last of the requests that were sent so far takes effect.
     pub last_effect: Cell<u64>,
-    /// The brokers that take calls of others.
+    /// The brokers that accept calls from other brokers, by id.
     pub(super) listeners: RefCell<BTreeMap<u64, Weak<Process>>>,
 }
 
@@ -47,7 +49,8 @@ impl Servers {
         })
     }
 
-    /// Whether a start is refused because a restore has replaced its etcd, or has to.
+    /// Returns whether a broker's start was refused because a restore has replaced its etcd, or
+    /// must replace it.
     pub(super) fn is_due_to_restore(&self, refusal: &str) -> bool {
         refusal.contains("the metadata store is older")
             && (!self.names("generations").is_empty() || self.books.borrow().is_etcd_behind)
@@ -74,7 +77,7 @@ impl Servers {
         self.store.below(n)
     }
 
-    /// True once in so many times as a request fails.
+    /// Returns `true` at random, with the configured probability of a request failure.
     pub(super) fn is_unlucky(&self) -> bool {
         let one_in = self.store.fault_one_in.get();
         one_in > 0 && self.below(one_in) == 0
@@ -140,35 +143,37 @@ impl Servers {
     }
 }
 
-/// Until when a process cannot reach each server, and how slowly it reaches the bucket.
+/// A machine's network faults: until when each server is unreachable, and how slow the path to the
+/// bucket is.
 #[derive(Default)]
 pub struct Cuts {
     pub route: Route,
-    /// What the machine's brokers have reported of the bucket.
+    /// The bucket status that the machine's brokers have reported.
     pub status: RefCell<Status>,
     pub bucket_until: Cell<u64>,
-    /// The bucket refuses so many of 100 requests at once, as with 503 SlowDown.
+    /// The percentage of requests that the bucket rejects immediately, as with 503 SlowDown.
     pub throttled_percent: Cell<u64>,
     pub database_until: Cell<u64>,
-    /// In place of the database it reaches this one, a former primary that still commits.
+    /// If set, the machine reaches this store instead of the database: a former primary that still
+    /// accepts commits.
     pub fork: RefCell<Option<Rc<Store>>>,
     pub etcd_until: Cell<u64>,
-    /// The way to etcd takes so much longer in each direction.
+    /// The extra one-way latency to etcd, in milliseconds.
     pub etcd_delay_ms: Cell<u64>,
-    /// The names of the brokers that it cannot connect to.
+    /// The names of the brokers that this machine cannot connect to.
     pub unreachable: RefCell<BTreeSet<String>>,
 }
 
-/// A process's way to the servers.
+/// A broker process's connection to the simulated servers.
 #[derive(Clone)]
 pub struct Link {
     pub servers: Rc<Servers>,
     pub cuts: Rc<Cuts>,
-    /// By how much its wall clock is ahead.
+    /// How far the process's wall clock is ahead, in milliseconds.
     pub skew_ms: u64,
-    /// The store of objects that it leads to; empty for the storage.
+    /// The URL of the object store that this link reaches; empty for the main bucket.
     pub url: String,
-    /// The server of the metadata store to which it is bound.
+    /// The id of the metadata store server to which this link is bound.
     pub server: Cell<Option<u64>>,
 }
 
@@ -187,7 +192,8 @@ impl Link {
         (!self.url.is_empty()).then_some(Other(self))
     }
 
-    /// `None`: there was no answer. The effect happens even if the process is killed meanwhile.
+    /// Performs a request with simulated latency and faults. Returns `None` if no response arrived.
+    /// The effect happens even if the process is killed meanwhile.
     pub(super) async fn request<T: 'static>(
         &self,
         cut_until: impl Fn() -> u64,
@@ -323,7 +329,8 @@ impl Bucket for Link {
             false => servers.get_altered(&own, range),
         };
         let bytes = self.ask_bucket(0, get).await?;
-        // A shard's file that is garbled at the last attempt would count as damaged.
+        // Corrupt only journal objects: a shard's file that is corrupted on the last retry would be
+        // treated as damaged.
         if parse_journal_name(name).is_none() || !servers.is_unlucky() {
             return Ok(bytes);
         }
@@ -332,7 +339,8 @@ impl Bucket for Link {
         Ok(garbled.into())
     }
 
-    /// A list has no order, and takes time: an object that comes or goes meanwhile may be in it or not.
+    /// Lists a folder in arbitrary order. Listing takes time, so an object that is created or
+    /// deleted meanwhile may or may not appear.
     async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error> {
         if let Some(other) = self.other() {
             let names = other.names(format!("{folder}/")).await;

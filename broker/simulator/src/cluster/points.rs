@@ -1,4 +1,5 @@
-//! What must hold of the restore points in the bucket: each loads, and has all its objects for as long as it is there.
+//! Checks the invariants of the restore points in the bucket: each one loads, and all its objects
+//! exist for as long as it does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -14,17 +15,17 @@ use super::judge::parse_file;
 use super::{Planted, Servers};
 use crate::bucket;
 
-/// A point, and the objects that each of its shards needs.
+/// A restore point, and the objects that each of its shards needs.
 pub(super) struct Kept {
     point: Point,
     needs: Vec<Rc<BTreeSet<String>>>,
 }
 
-/// By name, which is their order.
+/// The restore points, keyed by name. Names sort in order of creation.
 pub(super) type Points = BTreeMap<String, Kept>;
 
 impl Servers {
-    /// The bucket without delays and failures.
+    /// Returns a client for the bucket that has no delays or failures.
     pub fn direct(&self) -> Client<bucket::Link> {
         let (store, is_direct) = (Rc::clone(&self.store), true);
         Client(bucket::Link { store, is_direct })
@@ -65,7 +66,8 @@ impl Servers {
     fn note_point(&self, name: &str, data: &[u8]) {
         let books = self.books.borrow();
         let before = books.points.last_key_value();
-        // The request was late. The point may have expired on its way, and goes with the next sweep.
+        // Ignore a delayed upload. The restore point may have expired meanwhile, and the next
+        // cleanup deletes it.
         if before.is_some_and(|(newest, _)| **newest >= *name) {
             return;
         }
@@ -99,7 +101,7 @@ impl Servers {
         self.delete(&doomed);
     }
 
-    /// These objects have just been deleted.
+    /// Asserts that no remaining restore point needs the objects that were just deleted.
     pub(super) fn check_points(&self, names: &[&String]) {
         for name in names {
             self.books.borrow_mut().written.remove(*name);
@@ -113,9 +115,11 @@ impl Servers {
             for (age, (id, Kept { point, needs })) in books.points.iter().rev().enumerate() {
                 let is_needed = match (file, place) {
                     (Some((shard, _)), _) => needs[shard as usize].contains(*name),
-                    // A restore may have to begin at either of the two newest.
+                    // A restore may have to start from either of the two newest restore points, so
+                    // older ones need no journal objects.
                     (_, Some(_)) if age >= 2 => break,
-                    // That fault is to be found by what it costs.
+                    // Skip this check for the planted fault, which must be detected by the data
+                    // loss that it causes.
                     (_, Some(_)) if self.planted == Planted::SweptFence => break,
                     (_, Some((broker, number))) => (point.journals.get(&broker))
                         .map_or(broker > point.starts, |it| number >= it.first),
@@ -127,7 +131,8 @@ impl Servers {
                 );
             }
         }
-        // Loading may also read segments in which no entry is left.
+        // Verify that the oldest restore point still loads, since loading may also read log
+        // segments without live entries.
         let shards = BTreeSet::from_iter(names.iter().filter_map(|it| Some(parse_file(it)?.0)));
         if let Some((_, oldest)) = books.points.first_key_value() {
             for shard in shards {

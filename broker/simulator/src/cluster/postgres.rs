@@ -1,4 +1,5 @@
-//! How a metadata store in PostgreSQL differs from etcd: commits take turns, watches poll, and a failover can lose the last changes.
+//! Simulates how a metadata store in PostgreSQL differs from etcd: commits are serialized, watches
+//! poll, and a failover can lose the last changes.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -11,7 +12,7 @@ use super::{Planted, Servers};
 /// The most revisions that a standby lags.
 pub const LAG: u64 = 3;
 const POLL_MS: u64 = 100;
-/// A request that has waited for so long fails without being sent.
+/// A request that has been queued for this many milliseconds fails without being sent.
 const QUEUE_MS: u64 = 10_000;
 
 /// The keys of a revision, with their earlier values.
@@ -41,7 +42,7 @@ impl Postgres {
 }
 
 impl Servers {
-    /// To be called before the brokers start.
+    /// Makes the metadata store behave like PostgreSQL. Must be called before the brokers start.
     pub fn use_postgres(&self, commit_ms: u64) {
         let mut store = self.etcd.borrow_mut();
         store.postgres = Some(Postgres {

@@ -1,4 +1,4 @@
-//! One process of a broker: its node, the threads for its files, and its cores.
+//! One simulated broker process: its cluster node, its file I/O threads, and its cores.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
@@ -24,7 +24,7 @@ use super::web::WebThread;
 use super::{ClusterConfig, Connection, DATABASE, Link, Machine};
 
 pub(super) const PORT: u16 = 6650;
-/// Bytes of each thread's cache of files.
+/// The possible sizes of each thread's file cache, in bytes.
 const CACHE_BYTES: [usize; 2] = [16 << 10, 4 << 20];
 /// A core that is paused for longer makes its broker unhealthy.
 const STALL_MS: u64 = 2000;
@@ -37,24 +37,24 @@ pub(super) fn service(name: &str) -> ServiceAddress {
     }
 }
 
-/// What other threads see of a core.
+/// The state of a simulated core that other threads can access.
 #[derive(Default)]
 pub struct Post {
     pub thread: Arc<Thread>,
     pub(super) orders: RefCell<Vec<Order>>,
-    /// The metadata that its engine goes by.
+    /// The metadata that the core's engine has applied.
     pub metadata: RefCell<BTreeMap<String, Option<Bytes>>>,
 }
 
 pub struct Process {
     pub name: String,
     pub link: Link,
-    /// 0 until it has a view.
+    /// The broker's id; 0 until it has received a view of the cluster.
     pub id: Cell<BrokerId>,
     pub has_joined: Cell<bool>,
     pub routing: Arc<RoutingTable>,
     pub cores: Vec<Post>,
-    /// Those of its node, of its files, of its cores, and of its web port.
+    /// The threads of the process: for its cluster node, its files, its cores and its web port.
     pub threads: Vec<Arc<Thread>>,
     pub end: RefCell<Option<End>>,
     pub(super) config: Rc<ClusterConfig>,
@@ -63,7 +63,7 @@ pub struct Process {
     handle: OnceCell<Handle>,
 }
 
-/// A lane with one end for each core. The thread serves them all.
+/// Creates a file I/O queue (lane) with one endpoint per core, all served by `thread`.
 fn lane(link: &Link, cores: u16, all: &Threads, thread: &Arc<Thread>) -> Lane<Link> {
     let mut ends = Vec::new();
     let mut narrow = || {
@@ -182,7 +182,8 @@ impl Process {
         post.thread.waker().wake();
     }
 
-    /// A client connects to one of its cores. `None` if it does not listen.
+    /// Connects a client to a random core. Returns `None` if the broker is not accepting
+    /// connections.
     pub fn connect(&self) -> Option<Connection> {
         let servers = &self.link.servers;
         let core = servers.below(self.cores.len() as u64) as CoreId;
@@ -199,7 +200,7 @@ impl Process {
     }
 }
 
-/// A process as its node sees it.
+/// Implements the cluster node's host interface for a simulated process.
 struct Broker(Rc<Process>);
 
 impl Host for Broker {
@@ -207,7 +208,8 @@ impl Host for Broker {
     type CoordinationStore = Link;
 
     fn memory(&self) -> u64 {
-        // So little that every topic is packed while its shard is loaded.
+        // Report so little memory that every topic is packed (stored in compact idle form) when its
+        // shard is loaded.
         match self.0.config.settings.catalog_topics_min {
             1 => 8 << 10,
             _ => u64::MAX,

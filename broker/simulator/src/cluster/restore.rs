@@ -1,4 +1,5 @@
-//! `vela restore` into a spare etcd: beside the brokers, or on a copy of the bucket.
+//! Simulates `vela restore` into a spare etcd, either next to the running brokers or on a copy of
+//! the bucket.
 
 use std::cell::RefCell;
 use std::pin::pin;
@@ -15,7 +16,7 @@ use super::etcd::{State, check_transaction, no_answer};
 use super::{Link, Planted, Servers};
 use crate::bucket;
 
-/// An etcd that no broker uses yet. Its requests are late or lost as all others.
+/// An etcd that no broker uses yet. Its requests are delayed or lost like all others.
 #[derive(Clone)]
 pub struct Spare {
     link: Link,
@@ -65,12 +66,13 @@ impl Spare {
         .await
     }
 
-    /// One run of the command.
+    /// Runs `vela restore` once.
     pub async fn restore(self, force: bool) -> Result<Restored, Error> {
         self.fill(self.link.clone(), force).await
     }
 
-    /// Takes the place of the cluster's etcd, at the same address. All shards that do not wait must be whole.
+    /// Replaces the cluster's etcd with this one, at the same address. Asserts that every shard
+    /// that is not waiting can be recovered.
     pub fn install(&self, restored: &Restored) {
         let servers = &self.link.servers;
         servers.etcd.borrow_mut().replace(self.state.take());
@@ -112,7 +114,8 @@ impl CoordinationStore for Spare {
     }
 }
 
-/// What would be left if etcd and all brokers were lost now: a copy of the bucket, with its own time.
+/// The data that would survive if etcd and all brokers were lost now: a copy of the bucket, with
+/// its own clock.
 pub struct Remains(pub Rc<Servers>);
 
 impl Remains {

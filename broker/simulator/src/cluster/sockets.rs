@@ -39,7 +39,7 @@ fn frames(bytes: BytesMut) -> impl Iterator<Item = Frame> {
     std::iter::from_fn(move || decoder.next_frame().unwrap())
 }
 
-/// Why a client has no frame.
+/// The reason why a client received no frame.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Nothing {
     Silent,
@@ -86,7 +86,7 @@ impl Connection {
         self.send(say::bytes(command));
     }
 
-    /// The next frame, if one comes by that time.
+    /// Returns the next frame, or an error if none arrives by the time `until`.
     pub async fn next(&self, until: u64) -> Result<Incoming, Nothing> {
         let (socket, mut is_set) = (&self.socket, false);
         let next = poll_fn(|cx| match socket.to_client.borrow_mut().pop_front() {

@@ -1,4 +1,5 @@
-//! What a core's driver stores through: the real log under the eyes of the checks, and the node's metadata.
+//! The storage behind a simulated core's driver: the real log, wrapped so that the invariant checks
+//! observe it, and the cluster node's metadata.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -26,7 +27,8 @@ pub(super) struct WatchedWal {
 impl WatchedWal {
     fn watch(&mut self, event: &WalEvent) {
         let (servers, shard) = (&self.servers, self.wal.shard());
-        // Reads of tables may lose a race with a merge, which the engine knows.
+        // Errors from table reads are ignored: such a read may race with a merge, which the engine
+        // handles.
         let damage = match event {
             WalEvent::Read {
                 result: Err(error @ WalError::Corrupt { .. }),
@@ -150,7 +152,8 @@ impl Wal for WatchedWal {
     }
 }
 
-/// A core's requests about metadata. The changes come to it as orders.
+/// Sends a core's metadata requests to the cluster node. Metadata changes reach the core
+/// separately, as commands.
 pub(super) struct Channel {
     node: Handle,
     core: Waker,

@@ -9,10 +9,11 @@ use std::task::{Context, Wake, Waker};
 
 use super::Servers;
 
-/// Polls within one millisecond at which a thread is taken to spin.
+/// Number of polls within one virtual millisecond after which a thread is considered to be
+/// spinning.
 const POLLS_MAX: u64 = 100_000;
 
-/// The state of a thread.
+/// The scheduling state of a simulated thread.
 #[derive(Default)]
 pub struct Thread {
     is_woken: AtomicBool,
@@ -40,14 +41,14 @@ impl Thread {
         self.is_dead.load(Relaxed)
     }
 
-    /// Stops the thread for a time; 0 lets it go on.
+    /// Pauses the thread for `ms` milliseconds; 0 resumes it.
     pub fn pause(&self, servers: &Servers, ms: u64) {
         self.paused_since.store(servers.now(), Relaxed);
         self.paused_until.store(servers.now() + ms, Relaxed);
         servers.store.at(servers.now() + ms, || {});
     }
 
-    /// For how long it has been paused.
+    /// Returns how long the thread has been paused, or 0 if it is not paused.
     pub(super) fn paused_ms(&self, now: u64) -> u64 {
         u64::from(now < self.paused_until.load(Relaxed)) * (now - self.paused_since.load(Relaxed))
     }
@@ -84,7 +85,7 @@ impl Threads {
             let (thread, mut work) =
                 tasks.swap_remove(ready[servers.below(ready.len() as u64) as usize]);
             drop(tasks);
-            // The machine is busy with something else.
+            // Occasionally pause the thread, as if the machine were busy with something else.
             if servers.is_unlucky() && servers.below(8) == 0 {
                 thread.pause(servers, servers.below(40));
             } else {

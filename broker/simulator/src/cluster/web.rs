@@ -1,4 +1,5 @@
-//! The HTTP thread of a process: the tasks of its control plane, and their way to cores and brokers.
+//! The HTTP thread of a simulated process: runs its control plane's tasks, and routes their
+//! requests to cores and other brokers.
 
 use std::cell::{OnceCell, RefCell};
 use std::pin::pin;
@@ -23,7 +24,7 @@ use super::host::SimulatedHost;
 use super::threads::Thread;
 use super::{Cluster, Process};
 
-/// The time of a request to a shard or to the metadata.
+/// Timeout of a request to a shard or to the metadata store, in milliseconds.
 pub(super) const TIMEOUT_MS: u64 = 10_000;
 
 type WebTask = LocalBoxFuture<'static, ()>;
@@ -33,7 +34,7 @@ pub(super) struct WebThread {
     pub(super) thread: Arc<Thread>,
     map: RefCell<Arc<ClusterMap>>,
     map_watchers: RefCell<Vec<Waker>>,
-    /// Set when the broker has joined.
+    /// The control plane and its task queue, set once the broker has joined the cluster.
     started: OnceCell<(Control, mpsc::UnboundedSender<WebTask>)>,
 }
 
@@ -68,7 +69,8 @@ impl WebThread {
         }
     }
 
-    /// A process that has ended, or has not joined yet, drops the task.
+    /// Spawns a task on the HTTP thread. The task is dropped if the process has exited or has not
+    /// joined the cluster yet.
     pub(super) fn spawn(&self, task: WebTask) {
         drop(
             self.started
@@ -99,7 +101,8 @@ impl WebThread {
 }
 
 impl Process {
-    /// Has its control plane make a call, as a request to its web port does. The call begins at once.
+    /// Runs an admin call on this process's control plane, as a request to its web port would. The
+    /// call starts immediately.
     pub fn admin<T: 'static, F>(&self, call: F) -> impl Future<Output = Result<T>> + use<T, F>
     where
         F: AsyncFnOnce(&Control) -> Result<T> + 'static,
@@ -117,7 +120,7 @@ impl Process {
         }
     }
 
-    /// The outcome of work, if it comes by that time.
+    /// Returns the result of `work`, or `None` if it does not finish by the deadline.
     pub(super) async fn by<T>(&self, deadline_ms: u64, work: impl Future<Output = T>) -> Option<T> {
         let servers = &self.link.servers;
         match select(
@@ -131,7 +134,8 @@ impl Process {
         }
     }
 
-    /// A call to another broker. It may be lost on either way, or arrive long after its caller has given up.
+    /// Calls another broker. The request or the response may be lost, or the request may arrive
+    /// long after the caller has timed out.
     pub(super) async fn call<T: 'static>(
         &self,
         to: BrokerId,
@@ -161,7 +165,7 @@ impl Process {
         answer.map_err(CallError::Answered)
     }
 
-    /// The answer of a core. `None` if the process ends first.
+    /// Sends a request to a core and returns its response, or `None` if the process exits first.
     pub(super) async fn request(&self, core: CoreId, request: Request) -> Option<Answer> {
         if self.is_dead() {
             return None;
@@ -174,7 +178,8 @@ impl Process {
         answer.await.ok()
     }
 
-    /// The answer of a topic as this broker has it. `None` if the process ends first.
+    /// Sends a request to a topic on this broker, without forwarding. Returns `None` if the process
+    /// exits first.
     pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<Answer> {
         let (core, name) = (self.routing.route(name).core, name.clone());
         self.request(core, Request::Topic { name, request }).await
@@ -182,7 +187,7 @@ impl Process {
 }
 
 impl Cluster {
-    /// Makes a call through any broker.
+    /// Runs an admin call on a random broker.
     pub async fn admin<T: 'static>(
         &self,
         call: impl AsyncFnOnce(&Control) -> Result<T> + 'static,
@@ -196,7 +201,7 @@ impl Cluster {
             .await
     }
 
-    /// Asks a topic that way. `None` if that fails.
+    /// Sends a request to a topic through a random broker. Returns `None` on failure.
     pub async fn ask(&self, name: &TopicName, request: TopicRequest) -> Option<Answer> {
         let name = name.clone();
         self.admin(async move |it| it.cores.ask(&name, request).await)

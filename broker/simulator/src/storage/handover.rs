@@ -1,4 +1,4 @@
-//! A shard's disk leaves one world, and is loaded by another.
+//! Moves a shard's disk from one simulated broker to another.
 
 use std::rc::Rc;
 
@@ -15,7 +15,8 @@ use crate::World;
 use crate::replay::Replay;
 
 impl World {
-    /// Takes away what is committed of a shard that the engine has released, or whose broker is dead.
+    /// Removes a shard that the engine has released or whose broker is dead, and returns a disk
+    /// with its committed data.
     pub(crate) fn give_up(&mut self, shard: u32) -> MemoryDisk {
         let unused = MemoryWal::new(shard, 1, wal_options(&self.config), None);
         let left = std::mem::replace(&mut self.shards[shard as usize], Shard::new(unused));

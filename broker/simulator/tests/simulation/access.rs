@@ -215,7 +215,7 @@ fn epochs_outlive_crashes_and_restarts() {
     }
 }
 
-/// An exclusive producer is not kept out by its own former connection, whose peer is dead.
+/// An exclusive producer is not blocked by its own earlier connection if that connection is dead.
 #[test]
 fn a_dead_holder_of_the_same_name_makes_room() {
     let (mut world, topic, mut dead) = World::default().with_client(1);

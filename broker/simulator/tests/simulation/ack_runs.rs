@@ -1,4 +1,5 @@
-//! An ACK of many ids has the effect of each by itself, whatever their order and whoever holds them.
+//! An ACK with many message ids has the same effect as acknowledging each id separately, whatever
+//! their order and whichever consumers hold them.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,8 @@ use vela_simulator::rng::Rng;
 
 const ENTRIES: u64 = 300;
 
-/// Ids in random order: a few runs, which may overlap each other, earlier ACKs and the ends of ledgers.
+/// Returns entry numbers in random order from a few ranges, which may overlap each other, earlier
+/// ACKs and ledger boundaries.
 fn some_runs(rng: &mut Rng) -> Vec<u64> {
     let mut numbers = Vec::new();
     for _ in 0..=rng.below(3) {

@@ -20,11 +20,11 @@ pub struct Producer {
     pub next_sequence: u64,
     /// Sequence id and number of each unanswered SEND.
     pub unanswered: VecDeque<(u64, u64)>,
-    /// The request that closes it.
+    /// The request id of the producer's pending CLOSE_PRODUCER.
     pub closing: Option<u64>,
-    /// The request that opened it.
+    /// The request id of the PRODUCER command that opened the producer.
     pub opened_by: u64,
-    /// PRODUCER_SUCCESS has come.
+    /// Whether PRODUCER_SUCCESS has been received.
     pub confirmed: bool,
     /// One of its SENDs was refused, so all later ones are refused too.
     pub failed: bool,
@@ -33,9 +33,9 @@ pub struct Producer {
 #[derive(Debug)]
 pub struct Consumer {
     pub sub: usize,
-    /// Unique in the run.
+    /// An id for the consumer that is unique within the test run.
     pub key: u64,
-    /// The request that opens it, until it is answered.
+    /// The request id of the consumer's SUBSCRIBE, until it is answered.
     pub opening: Option<u64>,
     pub closing: Option<u64>,
     pub given: i64,
@@ -45,17 +45,19 @@ pub struct Consumer {
     pub epoch: u64,
     /// The last entry received: an Exclusive consumer receives entries in order.
     pub last: Option<At>,
-    /// Received and unacknowledged entries, each with the bit set of its open messages.
+    /// The received but unacknowledged entries, each with the bit set of its unacknowledged
+    /// messages.
     pub holds: BTreeMap<At, u64>,
 }
 
-/// An ACK with a request.
+/// An ACK that was sent with a request id and awaits its response.
 #[derive(Debug)]
 pub struct AckRequest {
     pub sub: usize,
-    /// The consumer it is for.
+    /// The unique id of the consumer that sent the ACK.
     pub key: u64,
-    /// The broker closed that consumer: an ACK that crosses the notice is ignored.
+    /// Whether the broker has closed the consumer, so that an ACK that raced with the close may be
+    /// ignored.
     pub optional: bool,
     pub ids: Vec<(At, u64)>,
     pub cumulative: bool,
@@ -69,7 +71,8 @@ pub struct Actor {
     pub peer: Option<Peer>,
     pub connected: bool,
     pub producers: BTreeMap<u64, Producer>,
-    /// Producers being closed whose id may be in use again: their receipts come first.
+    /// Producers that are being closed and whose id may already be reused. Their receipts arrive
+    /// first.
     pub old_producers: Vec<(u64, Producer)>,
     pub consumers: BTreeMap<u64, Consumer>,
     pub acks: BTreeMap<u64, AckRequest>,
@@ -84,9 +87,9 @@ pub struct Actor {
 
 /// What all clients share.
 pub struct Shared {
-    /// Credit is checked before every entry, on all types of subscriptions.
+    /// Whether permits are checked before every entry on all subscription types.
     pub precise: bool,
-    /// How much before its time a delayed message may come, milliseconds.
+    /// How early a delayed message may be delivered, in milliseconds.
     pub early: u64,
     pub topics: Vec<String>,
     pub subs: Vec<Sub>,
@@ -108,7 +111,8 @@ pub fn full(batch: Option<i32>) -> u64 {
 }
 
 impl Actor {
-    /// A consumer was closed by either side: its ACKs may have crossed a notice of the broker.
+    /// Marks a closed consumer's pending ACKs as optional, since they may have raced with the
+    /// broker's close notification.
     pub fn acks_of(&mut self, key: u64) {
         self.acks
             .values_mut()
@@ -128,7 +132,7 @@ impl Actor {
         self.peer = Some(peer);
     }
 
-    /// The connection was closed by either side.
+    /// Resets the client's state after either side has closed the connection.
     pub fn lost(&mut self, shared: &mut Shared) {
         self.peer = None;
         self.connected = false;
@@ -138,7 +142,8 @@ impl Actor {
             shared.subs[consumer.sub].left(consumer.key);
         }
         self.acks.clear();
-        // A SEEK in flight may still take effect: its subscription stays loose until the world is idle.
+        // A SEEK in flight may still take effect, so the checks on its subscription stay relaxed
+        // until the simulation is idle.
         self.seeks.clear();
         self.stats.clear();
         self.dropped_opens.clear();
@@ -323,7 +328,8 @@ impl Actor {
         }
     }
 
-    /// Acknowledges some of what a consumer holds; `all` = everything, whole.
+    /// Acknowledges some of a consumer's unacknowledged messages, or every entry in full if `all`
+    /// is set.
     pub fn ack(
         &mut self,
         world: &mut World,

@@ -103,7 +103,8 @@ impl Actor {
             }
             Type::CloseConsumer => {
                 let id = command.close_consumer.as_ref().unwrap().consumer_id;
-                // The broker does not close a consumer that is being opened: this notice is about its predecessor.
+                // The broker does not close a consumer that is being opened, so this notification
+                // is for an earlier consumer with the same id.
                 if self.consumers.get(&id).is_some_and(|c| c.opening.is_some()) {
                     return;
                 }
@@ -122,7 +123,8 @@ impl Actor {
             Type::ActiveConsumerChange => {
                 let change = command.active_consumer_change.as_ref().unwrap();
                 let consumer = self.consumers.get_mut(&change.consumer_id);
-                // Like a message, a change that arrives before the SUCCESS may be about a predecessor.
+                // Like a message, an active consumer change that arrives before SUCCESS may be for
+                // an earlier consumer with the same id.
                 if let Some(consumer) = consumer.filter(|c| c.opening.is_none()) {
                     assert!(shared.subs[consumer.sub].failover);
                     consumer.active = change.is_active.unwrap();
@@ -141,7 +143,8 @@ impl Actor {
         }
     }
 
-    /// A close cancels an opening that waits for its topic. The SENDs between the two are refused, and never stored.
+    /// Handles a SEND error caused by a CLOSE_PRODUCER that cancelled a PRODUCER still waiting for
+    /// its topic. The SENDs between the two commands are rejected and never stored.
     fn cancelled(&mut self, shared: &mut Shared, producer_id: u64, sequence_id: u64) {
         let closed = self.old_producers.iter().find(|(id, _)| *id == producer_id);
         assert!(
@@ -152,7 +155,7 @@ impl Actor {
         shared.published.sent[number as usize].refused = true;
     }
 
-    /// An ERROR while a disk is broken: the request had no effect.
+    /// Handles an ERROR received while a disk is broken. The request had no effect.
     fn refused_by_broken_disk(&mut self, shared: &mut Shared, request: u64) {
         self.producers
             .retain(|_, producer| producer.opened_by != request);
@@ -177,7 +180,7 @@ impl Actor {
         let producer = old
             .or_else(|| self.producers.get_mut(&producer_id))
             .expect("an answer to an open producer");
-        // A refusal for want of room may overtake receipts that still wait.
+        // A SEND error for lack of space may overtake receipts that are still pending.
         let at = producer
             .unanswered
             .iter()
@@ -230,7 +233,8 @@ impl Actor {
     fn message(&mut self, world: &World, shared: &mut Shared, incoming: &Incoming) {
         let got = Got::from(incoming).unwrap();
         let permits = got.permits.expect("message_permits is always written");
-        // A message for a consumer that is closing, or not open yet, was sent to its predecessor.
+        // A message for a consumer that is closing or not open yet was sent to an earlier consumer
+        // with the same id.
         let Some(consumer) = self
             .consumers
             .get_mut(&got.consumer)
@@ -238,7 +242,8 @@ impl Actor {
         else {
             return;
         };
-        // Where credit was turned into a run of entries, the run may overdraw it: 100 entries of 12 messages.
+        // Without precise flow control, permits are converted to a number of entries, which may
+        // overdraw them by up to 100 entries of 12 messages.
         let overdraft = if shared.precise || shared.subs[consumer.sub].shared {
             0
         } else {

@@ -49,7 +49,7 @@ fn by_proxy(token: &str, principal: &str, forwarded: &str) -> BaseCommand {
     command
 }
 
-/// The connection is open until just before `ms` have passed, and closed then.
+/// Asserts that the connection stays open until just before `ms` have passed, and is then closed.
 fn closes_after(world: &mut World, client: &Client, ms: u64) {
     world.pass(ms - 1, ms - 1);
     assert!(world.is_open(client.peer));
@@ -222,7 +222,8 @@ fn expiry_is_noticed_after_the_wall_clock_has_jumped() {
     client.expect(&mut world, Type::AuthChallenge);
 }
 
-/// Any order of commands, verdicts and time: only a connection whose first request is a valid CONNECT is served.
+/// For any order of commands, authentication results and timeouts, a connection is served only if
+/// its first request is a valid CONNECT.
 #[test]
 fn nothing_is_served_before_authentication() {
     let requests = [

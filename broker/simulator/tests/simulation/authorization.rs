@@ -150,7 +150,8 @@ fn a_permission_that_is_revoked_while_a_connection_moves_is_revoked() {
     assert_eq!(world.totals().producers, 0);
 }
 
-/// apache/pulsar#20066: admins were closed at every change.
+/// Regression test for apache/pulsar#20066, where tenant admins were disconnected on every
+/// permission change.
 #[test]
 fn a_tenant_admin_is_closed_only_when_it_is_one_no_longer() {
     let mut world = world();

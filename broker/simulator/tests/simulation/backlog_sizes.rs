@@ -15,7 +15,7 @@ const LARGE: usize = 5000;
 const SMALL: usize = 10;
 const LIMIT: i64 = 10_000;
 
-/// Where the entries are.
+/// How the backlog's entries are laid out in storage.
 #[derive(Copy, Clone, Debug, PartialEq)]
 enum Layout {
     BlockForEachGroup,
@@ -34,7 +34,8 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Groups of so many messages of so many bytes, in one ledger.
+    /// Creates a backlog in one ledger from `groups`, each a (message count, message size in bytes)
+    /// pair.
     fn of(groups: &[(usize, usize)], layout: Layout) -> Backlog {
         let mut world = world_with(&[("backlogQuotaCheckIntervalInSeconds", "1")]);
         if layout == Layout::Sorted {
@@ -70,13 +71,14 @@ impl Backlog {
         self.client.ack(&mut self.world, 7, ids, false);
     }
 
-    /// Entries and bytes.
+    /// Returns the backlog's number of entries and its size in bytes.
     fn size(&mut self) -> (u64, u64) {
         let sub = &self.world.stats(&self.topic).subscriptions["s"];
         (sub.backlog, sub.backlog_size)
     }
 
-    /// Sets a quota, and has it checked after a crash: no block is in memory then.
+    /// Sets a backlog quota and restarts the broker, so that the quota is checked with no block in
+    /// memory.
     fn limit(&mut self, policy: &str) {
         self.world
             .apply_metadata(NAMESPACE, quota(QuotaKind::Size, LIMIT, policy));

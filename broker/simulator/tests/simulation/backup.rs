@@ -1,5 +1,6 @@
-//! The backup's own code against a bucket whose requests are late, lost or garbled, while brokers are killed, paused and
-//! replaced. After every change of the bucket, all restore points and all offloaded files must be whole.
+//! Runs the real backup code against a bucket whose requests are late, lost or corrupted, while
+//! brokers are killed, paused and replaced. After every change to the bucket, all restore points
+//! and offloaded files must be intact.
 
 mod directory;
 mod losses;
@@ -40,7 +41,8 @@ struct Process {
     paused_until: u64,
 }
 
-/// A stream of requests may yield although it can go on.
+/// Records whether a task was woken, because a stream of requests may yield although it can
+/// continue.
 #[derive(Default)]
 struct Woken(AtomicBool);
 
@@ -55,13 +57,14 @@ struct World {
     store: Rc<Store>,
     processes: Vec<Process>,
     started: u64,
-    /// The name of the store.
+    /// The URL of the object store.
     url: &'static str,
-    /// A test has taken objects away, so points need not be whole.
+    /// Whether the test has removed objects, so that restore points need not be intact.
     has_losses: bool,
     /// The directory whose offloaded files must be readable.
     owner: Option<Rc<Dir>>,
-    /// The changes of the bucket at the last check, and the files and points whose bytes were compared.
+    /// The bucket's change count at the last check, and the files and restore points whose bytes
+    /// were already compared.
     checked: (u64, BTreeSet<String>),
 }
 
@@ -172,7 +175,8 @@ impl World {
         }
     }
 
-    /// A round that has passed the fence stores its point whatever becomes of the bucket.
+    /// Waits for the current backup round to finish. A round that has passed its fence check stores
+    /// its restore point regardless of later changes to the bucket.
     fn end_round(&mut self, dir: &Dir) {
         let last = dir.status.borrow().backed_up_ms;
         while dir.status.borrow().backed_up_ms == last {
@@ -189,7 +193,7 @@ impl World {
         outcome.take().unwrap()
     }
 
-    /// One attempt, which may be killed.
+    /// Runs one restore attempt, which may be killed.
     fn restore(
         &mut self,
         at: Option<u64>,
@@ -227,7 +231,8 @@ impl World {
             .collect()
     }
 
-    /// An earlier version looks only at its format.
+    /// Returns the bucket's latest writer record. An older Vela version checks only the format in
+    /// it.
     fn last_writer(&self) -> Writer {
         let objects = self.store.objects.borrow();
         let (name, stored) = (objects.iter().rfind(|it| it.0.starts_with("writers/"))).unwrap();
@@ -286,7 +291,8 @@ impl World {
         }
     }
 
-    /// Once the faults have ended, the newest point is the directory, and the bucket has nothing else.
+    /// Stops the faults, then checks that the newest restore point matches the data directory and
+    /// that the bucket has no other objects.
     fn check_at_rest(&mut self, dir: &Dir) {
         self.store.fault_one_in.set(0);
         self.store.not_found_until.set(0);
@@ -334,7 +340,8 @@ fn running(seed: u64) -> (World, Rc<Dir>, (u64, Outcome<()>)) {
     (world, dir, broker)
 }
 
-/// The directory is lost. Its broker is dead, or is paused and wakes when it has been replaced.
+/// Simulates the loss of the data directory and restores it. The old broker is either killed, or
+/// paused until it has been replaced.
 fn replace(world: &mut World, old: &Dir, broker: u64) -> Rc<Dir> {
     let store = Rc::clone(&world.store);
     match store.below(3) {

@@ -1,5 +1,6 @@
-//! Documents against the code. In the tables of bounds each row names the constant or the setting that sets a bound, and says its value.
-//! `ARCHITECTURE.md` follows one message, and names the functions that it passes and their files.
+//! Checks the documentation against the code. Each row in the tables of limits names the constant
+//! or setting that defines a limit, and states its value. `ARCHITECTURE.md` follows one message,
+//! and names the functions that it passes through and their files.
 
 use std::path::PathBuf;
 
@@ -9,7 +10,7 @@ use vela_simulator::repository;
 
 use super::crates::{crate_name, members};
 
-/// The limits that users meet, and all other bounds.
+/// The documentation pages that list user-visible limits and internal bounds.
 const PAGES: [&str; 2] = ["docs/limits.md", "docs/internals/bounds.md"];
 
 /// The text of both pages.
@@ -23,13 +24,14 @@ fn pages() -> String {
 struct Row<'a> {
     /// What is bounded.
     what: &'a str,
-    /// `1,000 per turn`, `64 KiB`, `none`, `auto`.
+    /// The documented limit, such as `1,000 per turn`, `64 KiB`, `none` or `auto`.
     bound: &'a str,
-    /// `runtime/post.rs BATCHES`, or the name of a setting.
+    /// The source of the limit: a file and constant such as `runtime/post.rs BATCHES`, or the name
+    /// of a setting.
     set_by: &'a str,
 }
 
-/// All rows of all tables of the page, but for their heads.
+/// Returns the rows of all tables on a page, excluding header rows.
 fn rows(page: &str) -> Vec<Row<'_>> {
     page.lines()
         .filter_map(|line| {
@@ -47,7 +49,7 @@ fn rows(page: &str) -> Vec<Row<'_>> {
         .collect()
 }
 
-/// How many of the smallest ones a unit is.
+/// Returns the multiplier of a unit, such as 1024 for `KiB`.
 fn unit(name: &str) -> u64 {
     match name {
         "KiB" => 1 << 10,
@@ -56,7 +58,8 @@ fn unit(name: &str) -> u64 {
     }
 }
 
-/// The number that a bound begins with. No bound is 0, as in the settings; what the broker finds out by itself is no number of ours.
+/// Parses the number at the start of a documented limit. As in the settings, no limit is 0. Returns
+/// `None` for a limit that the broker determines automatically.
 fn said(bound: &str) -> Option<u64> {
     let words = bound.split(' ');
     let mut words = words.map(|word| word.trim_end_matches([',', ';']));
@@ -70,7 +73,8 @@ fn said(bound: &str) -> Option<u64> {
     }
 }
 
-/// A number as sources write it: `4096`, `64 * 1024`, `1 << 20`. No parentheses.
+/// Evaluates a constant expression such as `4096`, `64 * 1024` or `1 << 20`. Parentheses are not
+/// supported.
 fn evaluate(text: &str) -> Option<u64> {
     if let Some((value, bits)) = text.split_once("<<") {
         return Some(evaluate(value)? << evaluate(bits)?);
@@ -101,7 +105,8 @@ fn constant(source: &str, name: &str) -> Option<u64> {
     })
 }
 
-/// A path of the documents: `engine/lib.rs` is in the sources of that crate, others are below `broker/src` or the repository.
+/// Resolves a path used in the documentation. `engine/lib.rs` is in that crate's sources; other
+/// paths are relative to `broker/src` or the repository.
 fn find(path: &str) -> Option<PathBuf> {
     let (root, (package, rest)) = (repository(), path.split_once('/')?);
     let folder = members().into_iter().find(|it| crate_name(it) == package);
@@ -155,7 +160,7 @@ fn the_table_of_limits_says_what_the_code_does() {
     assert!(bad.is_empty(), "{PAGES:?}:\n{}", bad.join("\n"));
 }
 
-/// Words by which a row says that something is given up at its bound.
+/// Words that indicate that a row's limit, when reached, gives up data or a guarantee.
 const GIVES_UP: [&str; 5] = [
     "forgotten",
     "dropped",
@@ -163,9 +168,10 @@ const GIVES_UP: [&str; 5] = [
     "not deduplicated",
     "stays whole",
 ];
-/// The bounds at which that is no lapse.
+/// The limits that drop something when reached, but give up no guarantee and so need no lapse
+/// counter.
 const NO_LAPSE: [&str; 9] = [
-    // Caches and reports.
+    // These limits only affect caches and reports.
     "security/authentication/basic.rs REMEMBERED",
     "objects/cache/ahead.rs STREAMS_MAX",
     "net/resolver.rs NAMES_MAX",
@@ -175,7 +181,7 @@ const NO_LAPSE: [&str; 9] = [
     // Non-persistent topics promise no delivery, and count what they drop.
     "maxConcurrentNonPersistentMessagePerConnection",
     "engine/subscription/consumers.rs WINDOW",
-    // A message is delivered once more.
+    // Reaching this limit only causes a message to be redelivered.
     "client/src/core/consumer/joined.rs MAX_ENDED_CHUNKS",
 ];
 

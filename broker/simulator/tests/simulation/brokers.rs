@@ -1,4 +1,5 @@
-//! Three brokers as their clients see them: lookups and openings while shards move and brokers die.
+//! Tests a three-broker cluster from the clients' side: lookups and opening producers and consumers
+//! while shards move and brokers die.
 
 mod groups;
 mod lists;
@@ -165,7 +166,7 @@ fn clients_of_a_shard_that_moves_are_sent_on_and_wait_there_in_order() {
     new.client
         .send_subscribe(world, say::subscribe(&topic, "s", false, 1, 2));
     new.client.flow(world, 1, 10);
-    // A close cancels an opening that waits, and other topics are served meanwhile.
+    // A close cancels a pending PRODUCER, and other topics are served meanwhile.
     new.client.say(world, &say::producer(&topic, 2, 3, None));
     new.client.close_producer(world, 2);
     let others = (0..).map(|n| cluster.topic_on(1, &format!("u{n}")));
@@ -259,7 +260,7 @@ fn a_client_that_may_use_a_listener_gets_its_addresses_and_no_others() {
     let answer = visitor.expect(&mut cluster, Type::LookupResponse);
     let tls = answer.lookup_topic_response.unwrap().broker_service_url_tls;
     assert_eq!(tls.as_deref(), Some("pulsar+ssl://b1:6651"));
-    // The port does not tell which listener this client has.
+    // The broker cannot tell from the port which advertised listener this client uses.
     let mut producer = producing(&mut cluster, &topic);
     cluster.begin_move(shard, 0);
     let closed = producer

@@ -93,7 +93,8 @@ const RECORDINGS: &[(&str, Needs)] = &[
 /// One core, and two cores with the connections on either, so that a topic is reached both locally and across cores.
 const CORES: &[[u16; 3]] = &[[0, 0, 0], [0, 1, 0], [1, 0, 1], [1, 1, 0], [0, 0, 1]];
 
-/// Replays a recording as its row specifies, in every setting. Returns the deliberate differences that occurred.
+/// Replays a recording with its preconditions from `RECORDINGS`, in every broker configuration.
+/// Returns the deliberate differences that occurred.
 fn run(name: &str) -> BTreeSet<&'static str> {
     let (_, needs) = RECORDINGS
         .iter()
@@ -133,7 +134,7 @@ fn the_table_names_every_recording() {
     );
 }
 
-/// The list must have no difference that no recording shows, and no meaningless reason.
+/// Every listed deliberate difference must occur in some recording and have a meaningful reason.
 #[test]
 fn every_deliberate_difference_is_met() {
     let mut met = BTreeSet::new();

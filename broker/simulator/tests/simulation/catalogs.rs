@@ -1,4 +1,5 @@
-//! Packed and stored topics keep their entries and cursors through sorts, merges, checkpoints, moves, crashes and damage.
+//! Idle topics, whether packed in memory or stored in catalog files, keep their entries and cursors
+//! through sorts, merges, checkpoints, shard moves, crashes and damage.
 
 use vela_engine::CoreEngine as _;
 use vela_limiter::Kind;
@@ -127,7 +128,8 @@ fn a_topic_that_is_packed_during_a_survey_keeps_its_entries() {
     let mut config = config();
     (config.audits, config.settings.max_clients_per_connection) = (false, 0);
     let mut world = World::new(config);
-    // A survey takes more than one turn for these, and reaches the devices last.
+    // With this many topics, a scan of the shard's index takes several event loop iterations and
+    // reaches the device topics last.
     let mut crowd = Client::connect(&mut world, 0);
     (100..1100).for_each(|id| _ = crowd.producer(&mut world, &topic(id), id));
     let devices = Vec::from_iter((0..4).map(|number| device(&mut world, number, 20)));
@@ -147,7 +149,7 @@ fn a_topic_that_is_packed_during_a_survey_keeps_its_entries() {
     (0..4).for_each(|number| assert_eq!(backlog(&mut world, number).len(), 19));
 }
 
-/// Publishes one message while the jobs under way stand still.
+/// Publishes one message while the running sort and merge jobs are paused.
 fn publish_beside_jobs(world: &mut World, number: u64, text: &str) {
     let is_job = |step: &Step| matches!(step, Step::Sort(_) | Step::Merge(_));
     world.run_except(is_job);
@@ -182,7 +184,7 @@ fn topics_that_come_and_go_beside_jobs_checkpoints_moves_and_crashes_lose_nothin
         for round in 0..300 {
             match rng.below(40) {
                 0 => world.restart_or_crash(rng.one_in(4)),
-                // It may be moving already.
+                // Ignore an error: the shard may already be moving.
                 1 => _ = world.move_shard(0, 1 - world.home(&topic(0)).0),
                 2..14 => {
                     let number = rng.below(TOPICS);

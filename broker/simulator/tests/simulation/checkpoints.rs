@@ -1,4 +1,5 @@
-//! Checkpoints that take many turns. The harness compares each with a replay of the log.
+//! Checkpoints that take many event loop iterations. The simulator compares each with a replay of
+//! the log.
 
 use vela_engine::admin::TopicRequest;
 use vela_log::memory::Kept;
@@ -18,7 +19,7 @@ fn under_way() -> (World, Client) {
     for n in 0..TOPICS {
         client.publish(&mut world, n, 0, "before");
     }
-    // A start begins a checkpoint at once.
+    // A restart begins a checkpoint immediately.
     world.crash(|_, _| Kept::Nothing);
     let client = connect(&mut world);
     assert_eq!(world.checkpoints_done, 0);

@@ -13,7 +13,8 @@ use crate::jobs::chunk;
 
 const MESSAGES: u64 = 20;
 
-/// The consumers of one client, which join chunks as the official libraries do.
+/// A randomized run with the consumers of one client, which reassemble chunks as the official
+/// libraries do.
 struct Run {
     seed: u64,
     rng: Rng,
@@ -22,11 +23,12 @@ struct Run {
     client: Client,
     kind: SubType,
     is_unordered: bool,
-    /// The broker completes a message without permits only for the official libraries.
+    /// Whether the client is an official library; only those get a message's remaining chunks
+    /// without permits.
     is_official: bool,
-    /// By consumer id.
+    /// The available permits, by consumer id.
     permits: Vec<i64>,
-    /// By consumer id and message number.
+    /// The received chunks of incomplete messages, by consumer id and message number.
     incomplete: BTreeMap<(u64, u64), Vec<Got>>,
     complete: Vec<(u64, Vec<Got>)>,
     acknowledged: BTreeSet<u64>,

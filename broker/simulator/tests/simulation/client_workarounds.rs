@@ -6,7 +6,7 @@ use vela_proto::{ServerError, base_command::Type};
 use vela_simulator::client::{Client, say};
 use vela_simulator::{World, WorldConfig};
 
-/// The version strings of the official clients that need this.
+/// The version strings of the official clients that close their whole connection on a SEND error.
 const BRITTLE: [&str; 5] = [
     "Pulsar-CPP-v4.2.0",
     "Pulsar-CPP-v4.2.0-node-client-v1.17.0",
@@ -75,7 +75,8 @@ fn a_refused_message_closes_its_producer_and_not_the_connection() {
         );
         client.expect_error(&mut world, u64::MAX, ServerError::NotAllowedError);
         client.expect(&mut world, Type::CloseProducer);
-        // A SEND that crosses the notice is dropped. The producer's name and id are free again.
+        // A SEND that races with CLOSE_PRODUCER is dropped. The producer's name and id can be
+        // reused.
         client.send(&mut world, 1, 3, "c");
         client.expect_silence(&mut world);
         client.say(&mut world, &say::producer(&topic, 1, 90, Some(&name)));

@@ -1,4 +1,4 @@
-//! Producers with wrong clocks, under everything that removes messages by their age.
+//! Tests every policy that removes messages by age against producers with wrong clocks.
 
 use vela_engine::admin::{Answer, QuotaKind, TopicRequest};
 use vela_log::memory::Kept;
@@ -12,7 +12,8 @@ use vela_simulator::scenario::NAMESPACE;
 const MINUTE: u64 = 60_000;
 const HOUR: i64 = 3_600_000;
 
-/// Messages may become a minute old: by a TTL, by a quota that evicts, or by `expireMessages`.
+/// Returns the three ways to limit message age to a minute: a TTL, an evicting backlog quota, and
+/// no policy (for `expireMessages`).
 fn policies() -> [Option<String>; 3] {
     [
         Some(r#"{"message_ttl_in_seconds":60}"#.into()),
@@ -21,7 +22,8 @@ fn policies() -> [Option<String>; 3] {
     ]
 }
 
-/// A backlog in one open ledger. Each message's publish time is off by so many milliseconds.
+/// Creates a backlog in one open ledger. Each message's publish time is wrong by its offset in
+/// milliseconds.
 fn backlog_of(offsets: impl Iterator<Item = i64>) -> (World, String) {
     let mut world = world_with(&[("backlogQuotaCheckIntervalInSeconds", "1")]);
     world.config.settings.message_expiry_check_interval_ms = 1000;

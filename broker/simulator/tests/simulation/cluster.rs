@@ -1,7 +1,8 @@
-//! Whole clusters from a seed, while brokers are killed, paused, cut off and stopped, and requests are late or lost.
+//! Randomized tests of whole clusters, in which brokers are killed, paused, partitioned and
+//! stopped, and requests are late or lost.
 //!
-//! The simulated stores check what is in them after each change. The clients check what they are told. This file has the
-//! faults, and the checks of a cluster at rest.
+//! The simulated stores check their contents after each change, and the clients check the responses
+//! they get. This file has the fault injection, and the checks on a quiescent cluster.
 
 mod admins;
 mod clients;
@@ -39,12 +40,13 @@ use self::admins::Admins;
 use self::clients::Topic;
 
 const MINUTE: u64 = 60_000;
-/// Faults or planned moves in a run.
+/// Number of faults or planned shard moves in one run.
 const STEPS: u64 = 24;
 
 type Counts = BTreeMap<&'static str, u64>;
 
-/// Everything is small, so that rounds, checkpoints, sorts, merges and deletions happen all the time.
+/// Returns a random configuration with small sizes, so that upload rounds, checkpoints, sorts,
+/// merges and deletions happen constantly.
 fn config(seed: u64, planted: Planted) -> ClusterConfig {
     let mut rng = Rng::new(!seed);
     let (beat_ms, segment_bytes) = (rng.range(5, 100), 2048 << rng.below(6));
@@ -106,7 +108,7 @@ fn config(seed: u64, planted: Planted) -> ClusterConfig {
 
 struct Run {
     cluster: Rc<Cluster>,
-    /// Only planned moves happen.
+    /// Whether the run has only planned shard moves and no faults.
     is_calm: bool,
 }
 
@@ -117,13 +119,15 @@ impl Drop for Run {
 }
 
 impl Run {
-    /// Mostly about as long as a lease, where the races are.
+    /// Returns a random duration for a fault, mostly close to the lease duration, where races are
+    /// most likely.
     fn duration(&self) -> u64 {
         let (servers, lease) = (&self.cluster.servers, self.cluster.config.node.lease_ms);
         servers.below([lease, 2 * lease, 3 * lease, 30_000][servers.below(4) as usize])
     }
 
-    /// Stops a broker as a signal does. One that cannot hand its shards over exits all the same.
+    /// Stops a broker gracefully, as a signal would. A broker that cannot hand over its shards
+    /// still exits.
     fn stop(&self, machine: &Machine, down_ms: u64) {
         let (servers, is_calm) = (&self.cluster.servers, self.is_calm);
         let Some(process) = machine.process().filter(|it| it.has_joined.get()) else {
@@ -195,7 +199,7 @@ impl Run {
             machine.process().map(|it| it.threads.clone()),
         );
         let threads = threads.unwrap_or_default();
-        // Its port refuses connections, whether the broker is about to die or not.
+        // The broker's port refuses connections, whether or not the broker is about to die.
         if let Some(process) = machine.process().filter(|_| ms.is_multiple_of(5)) {
             membership::refuse(&self.cluster, &process);
         }
@@ -209,7 +213,8 @@ impl Run {
                 .iter()
                 .filter(|_| servers.below(2) == 0)
                 .for_each(|it| it.pause(servers, ms)),
-            // It wakes up, and does not hear that it was taken over.
+            // The broker resumes but cannot reach etcd, so it does not learn that it was taken
+            // over.
             5 | 6 => {
                 threads.iter().for_each(|it| it.pause(servers, ms));
                 cuts.etcd_until.set(until + self.duration());
@@ -269,7 +274,8 @@ impl Run {
         );
     }
 
-    /// A checkpoint whose upload has failed stays until the next one, which a new owner writes.
+    /// Checks that the bucket has no orphaned objects. A checkpoint whose upload failed remains
+    /// until the next checkpoint, which a new owner writes.
     fn check_orphans(&self) {
         let (cluster, shards) = (&self.cluster, self.cluster.config.node.shards);
         for machine in cluster.machines.iter().filter(|_| !self.is_calm) {
@@ -336,7 +342,7 @@ fn run_with(seed: u64, is_calm: bool, config: ClusterConfig) -> Counts {
     std::mem::take(&mut servers.books.borrow_mut().counts)
 }
 
-/// Runs the seeds, and checks that together they have done these things.
+/// Runs all seeds, and checks that together they have triggered every event in `expected`.
 fn run_all(usual: u64, run: fn(u64) -> Counts, expected: &[&str]) {
     let (mut total, mut failed) = (Counts::new(), Vec::new());
     for seed in seeds_with_fresh(usual, &[], usual / 10) {
@@ -393,7 +399,8 @@ fn planned_moves_and_stops_fail_no_send_and_double_no_message() {
     );
 }
 
-/// Without messages it writes nothing, so only its attempts to load or take over can show that it is cut off.
+/// An idle broker writes nothing, so only its attempts to load or take over shards can reveal that
+/// it is cut off from the bucket.
 #[test]
 fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
     for seed in seeds(6) {
@@ -406,7 +413,8 @@ fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
         run.await_owners();
         let mut machines = Vec::from_iter(&cluster.machines);
         machines.sort_by_key(|it| it.process().unwrap().id.get());
-        // The leader has to take over, and the others have to load.
+        // Cut off either the leader, which must perform the takeover, or another broker, which must
+        // load shards.
         let (cut, dead) = (machines[seed as usize % 2], machines[2]);
         cut.cuts.bucket_until.set(u64::MAX);
         dead.down_until.set(u64::MAX);
@@ -416,7 +424,8 @@ fn an_idle_broker_that_cannot_reach_the_bucket_makes_way() {
     }
 }
 
-/// The later one ends the lease of the earlier one, and is then so slow that the earlier one registers again.
+/// The newer broker revokes the older one's lease, and is then so slow that the older one registers
+/// again.
 #[test]
 fn of_two_brokers_with_one_name_the_earlier_ends() {
     for seed in seeds(6) {
@@ -449,7 +458,8 @@ fn of_two_brokers_with_one_name_the_earlier_ends() {
     }
 }
 
-/// All leases end while etcd is away. The brokers register again, and one of them believes that it still has the lock.
+/// All leases expire while etcd is unavailable. The brokers register again, and one of them wrongly
+/// believes that it still holds the lock.
 #[test]
 fn a_broker_whose_lock_has_ended_with_its_lease_changes_nothing() {
     let (cluster, is_calm) = (Cluster::new(0, config(0, Planted::None)), false);

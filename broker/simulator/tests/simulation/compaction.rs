@@ -60,7 +60,7 @@ fn messages(entries: &[Got]) -> Vec<Message> {
     all
 }
 
-/// What a reader gets if the first `compacted` messages are compacted.
+/// Returns the messages that a reader should get if the first `compacted` messages are compacted.
 fn model(published: &[Message], compacted: usize, keyless: bool) -> Vec<Message> {
     let keys: Vec<_> = published[..compacted]
         .iter()
@@ -102,7 +102,8 @@ impl Table {
         }
     }
 
-    /// Each entry has its own ledger, so all but the last are deleted after a compaction.
+    /// Publishes `texts` with one ledger per entry, so that all ledgers but the last are deleted
+    /// after a compaction.
     fn of(texts: &str) -> Table {
         let mut config = small();
         config.settings.managed_ledger_max_entries_per_ledger = 1;
@@ -125,7 +126,8 @@ impl Table {
         (ledger, entry)
     }
 
-    /// Spaces separate entries, and commas the messages of a batch.
+    /// Publishes `texts`, in which spaces separate entries and commas separate the messages of a
+    /// batch.
     fn publish(&mut self, texts: &str) {
         for text in texts.split_whitespace() {
             let mut metadata = MessageMetadata {
@@ -206,7 +208,8 @@ impl Table {
         self.client.close_consumer(&mut self.world, CONSUMER);
     }
 
-    /// All that a new reader gets. The last message id must be that of its last message, or it would wait for more.
+    /// Returns all messages that a new reader gets. The topic's last message id must be that of the
+    /// last of them, or the reader would wait for more.
     fn read(&mut self, start: Option<MessageIdData>) -> Vec<Message> {
         let whole = start.is_none();
         self.subscribe(false, start);
@@ -240,7 +243,7 @@ impl Table {
         }
     }
 
-    /// Starts a compaction and takes it some steps far, in any order.
+    /// Starts a compaction and runs a random number of steps in random order.
     fn compact_in_part(&mut self, rng: &mut Rng) {
         let _answer = self.world.request_topic(&self.topic, TopicRequest::Compact);
         for _ in 0..rng.below(120) {
@@ -283,7 +286,8 @@ fn the_view_equals_the_model_across_crashes() {
                     _ => Kept::Nothing,
                 });
             }
-            // After a crash the horizon may be that of any pass, but it never goes back.
+            // After a crash, the compaction horizon may be that of any pass, but it never moves
+            // backwards.
             let mut read = table.read(None);
             let found =
                 (compacted..=end).find(|upto| model(&table.published, *upto, keyless) == read);

@@ -1,5 +1,5 @@
-//! A connection moves to another core, and neither its peer nor its topics notice. The seeded runs move connections at
-//! random; these tests pin what they do not check.
+//! A connection moves to another core without its client or its topics noticing. The randomized
+//! tests also move connections; these tests cover what those do not check.
 
 use vela_engine::admin::{Answer, Request};
 use vela_limiter::Reason;

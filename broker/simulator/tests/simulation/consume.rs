@@ -25,7 +25,8 @@ fn as_many_as_permits_allow() {
     assert_eq!(client.receive_texts(&mut world, 7, 100), ["e"]);
 }
 
-/// One permit buys a batch of ten, and the nine too many are owed.
+/// A single permit is enough for a batch of ten messages, and the nine extra permits are owed
+/// afterwards.
 #[test]
 fn a_batch_larger_than_the_credit_is_owed() {
     for shared in [false, true] {
@@ -45,7 +46,8 @@ fn a_batch_larger_than_the_credit_is_owed() {
     }
 }
 
-/// SUBSCRIBE and FLOW in one write, on the same core and on two.
+/// SUBSCRIBE and FLOW arrive in one write, with the topic on the connection's core and on another
+/// core.
 #[test]
 fn a_flow_right_behind_its_subscribe_counts() {
     for core in [0, 1] {
@@ -93,7 +95,8 @@ fn a_consumer_id_is_used_again_in_one_write() {
 fn an_exclusive_subscription_takes_one_consumer() {
     let (mut world, topic, mut client) = filled(&["a"]);
     client.subscribe(&mut world, &topic, "s", false, 7);
-    // A second consumer: on the same connection, of another type, on another connection.
+    // Try a second consumer in three ways: on the same connection, with another subscription type,
+    // and on another connection.
     let subscribe = say::subscribe(&topic, "s", false, 8, 60);
     client.send_subscribe(&mut world, subscribe);
     client.expect_error(&mut world, 60, ServerError::ConsumerBusy);
@@ -106,7 +109,8 @@ fn an_exclusive_subscription_takes_one_consumer() {
     client.expect(&mut world, Type::Ping);
     client.say(&mut world, &say::pong());
     other.expect_error(&mut world, 62, ServerError::ConsumerBusy);
-    // A dead holder is replaced, and the FLOW that waited counts.
+    // A consumer whose connection is dead is replaced, and the new consumer's queued FLOW takes
+    // effect.
     let subscribe = say::subscribe(&topic, "s", false, 8, 63);
     other.send_subscribe(&mut world, subscribe);
     other.flow(&mut world, 8, 1);
@@ -224,7 +228,7 @@ fn cumulative_acks_move_the_mark() {
     client.consume(&mut world, &topic, "s", false, 7, 10);
     let got = client.messages(&mut world);
     client.ack(&mut world, 7, vec![got[2].id()], true);
-    // Before the mark-delete position, and beyond the end.
+    // Acknowledge cumulatively before the mark-delete position, and beyond the end of the topic.
     client.say(&mut world, &say::ack(7, vec![got[0].id()], true, Some(90)));
     let answer = client.ack_response(&mut world);
     assert_eq!(answer.error, Some(ServerError::UnknownError as i32));
@@ -262,7 +266,8 @@ fn unsubscribing() {
     assert_eq!(client.texts(&mut world), ["a"]);
 }
 
-/// A consumer whose client does not read is sent no more than its window; the broker's memory stays bounded.
+/// A consumer whose client does not read is sent at most one window of bytes, so the broker's
+/// memory stays bounded.
 #[test]
 fn a_client_that_does_not_read_is_sent_a_window_only() {
     let (mut world, topic, mut client) = World::default().with_producer(1);
@@ -279,8 +284,8 @@ fn a_client_that_does_not_read_is_sent_a_window_only() {
     assert_eq!(slow.texts(&mut world).len(), 100);
 }
 
-/// The limit of unacknowledged messages blocks a consumer until half of them are acknowledged; parked permits count
-/// then.
+/// The limit on unacknowledged messages blocks a consumer until half of them are acknowledged.
+/// Permits granted while it was blocked then take effect.
 #[test]
 fn unacknowledged_messages_stop_a_shared_consumer() {
     let mut config = WorldConfig::default();

@@ -95,7 +95,7 @@ impl Scene {
 
 type Event = fn(&mut Scene);
 
-/// Each kind of removal, and whether the topic keeps its counters.
+/// Each kind of removal, and whether the topic keeps its counters afterwards.
 const DEPARTURES: [(&str, bool, Event); 6] = [
     ("close", true, |s| {
         s.client

@@ -25,7 +25,7 @@ pub fn config() -> WorldConfig {
 pub fn open(world: &mut World, client: &mut Client, topic: &str, id: u64, name: &str) -> i64 {
     let request = client.request();
     let mut command = say::producer(topic, id, request, Some(name));
-    // As after a reconnect.
+    // Set the epoch that a client sends after a reconnect.
     command.producer.as_mut().unwrap().epoch = Some(1);
     client.say(world, &command);
     client.producer_success(world).last_sequence_id.unwrap()
@@ -38,7 +38,7 @@ pub fn with_named_producer() -> (World, String, Client) {
     (world, topic, client)
 }
 
-/// A SEND with what matters to deduplication.
+/// Builds a SEND frame with the fields that deduplication uses.
 fn frame(
     producer: u64,
     (lowest, highest): (u64, Option<u64>),
@@ -83,7 +83,7 @@ pub fn one(world: &mut World, client: &Client, producer: u64, sequence: u64) {
     send(world, client, producer, (sequence, None), None, &text);
 }
 
-/// Sequence id and whether it was stored, of every receipt so far.
+/// Returns, for every receipt so far, the sequence id and whether the message was stored.
 pub fn receipts(world: &mut World, client: &mut Client) -> Vec<(u64, bool)> {
     client.settle(world);
     let receipts = client
@@ -121,7 +121,7 @@ fn a_repeat_gets_a_receipt_without_a_place_and_is_not_stored() {
         }
         let answers = [(0, true), (1, true), (2, true), (1, false), (3, true)];
         assert_eq!(receipts(&mut world, &mut client), answers);
-        // Another name has ids of its own.
+        // A producer with another name has its own sequence ids.
         assert_eq!(open(&mut world, &mut client, &topic, 2, "q"), -1);
         one(&mut world, &client, 2, 1);
         assert_eq!(receipts(&mut world, &mut client), [(1, true)]);
@@ -250,7 +250,7 @@ fn batches_that_overlap_and_cannot_be_taken_apart_are_refused_as_a_whole() {
     );
 }
 
-/// All chunks of a message have its sequence id; the last one decides.
+/// All chunks of a message share its sequence id, and only the last chunk advances the stored id.
 #[test]
 fn each_chunk_is_stored_once_also_after_a_crash() {
     let (mut world, topic, mut client) = with_named_producer();
@@ -498,7 +498,8 @@ fn own_ids_may_follow_the_one_that_python_puts_in_the_place_of_zero() {
     }
 }
 
-/// Sends a batch as the C++ library does, which names only the first id. True if it is stored.
+/// Sends a batch as the C++ library does, with only the first sequence id in the command. Returns
+/// `true` if it is stored.
 fn cpp_batch(world: &mut World, client: &mut Client, ids: &[u64], replicate_to: &[&str]) -> bool {
     let mut batch = vela_codec::batch::BatchWriter::new(usize::MAX, usize::MAX);
     for id in ids {

@@ -11,8 +11,8 @@ use vela_simulator::World;
 use vela_simulator::client::{Client, say};
 use vela_simulator::rng::{Rng, seeds};
 
-/// How clients name the ids of a batch: lowest and highest, the lowest alone (C++, Python, Node, Go), the highest in
-/// both places (Pulsar 5's new client).
+/// Which sequence ids of a batch a client puts in SEND: the lowest and highest, only the lowest
+/// (C++, Python, Node, Go), or the highest in both fields (Pulsar 5's new client).
 #[derive(Copy, Clone, Debug)]
 enum Naming {
     Both,
@@ -35,7 +35,7 @@ fn key(id: u64) -> Strings {
 pub struct Packed {
     compression: CompressionType,
     encrypted: bool,
-    /// The key that all messages have; else each has its own.
+    /// The key shared by all messages, or `None` if each has its own.
     key: Option<u64>,
 }
 
@@ -234,7 +234,8 @@ fn what_lies_between_the_ids_of_a_batch_by_key_is_new() {
     }
 }
 
-/// Spreads each of some flushes over up to four batches, which leave in the order of their last ids.
+/// Generates several flushes, each spread over up to four batches that are sent in the order of
+/// their last sequence ids.
 fn interleaved_batches(rng: &mut Rng) -> Vec<Vec<u64>> {
     let (mut all, mut id) = (Vec::new(), 0);
     for _ in 0..6 {
@@ -280,7 +281,7 @@ fn interleaved_batches_are_stored_exactly_once_through_crashes_and_resends() {
     }
 }
 
-/// A client that numbers its SENDs gives the messages in them no ids.
+/// A client that numbers its SENDs rather than its messages puts no sequence ids inside a batch.
 #[test]
 fn a_send_with_one_id_for_all_is_known_by_it() {
     let (mut world, _, mut client) = with_named_producer();

@@ -1,5 +1,5 @@
-//! Backlogs that have left the log for tables: what they take of memory, what finding something in them costs, and what
-//! crashes, damage and failing jobs do to them.
+//! Backlogs that have moved from the log into sorted tables: their memory use, the cost of lookups,
+//! and the effects of crashes, damage and failing jobs.
 
 use vela_engine::{CoreEngine as _, TableStats};
 use vela_log::ledgers::AGE_STEP;
@@ -13,7 +13,7 @@ use vela_simulator::{Step, World, WorldConfig};
 use super::merging::{self, acknowledge_all, connect, moved, topic, wait};
 use super::retention::{HOUR, MINUTE, read_all, reader, retain};
 
-/// Extents that the index may have.
+/// Maximum number of extents (runs of a topic's entries in one block) in the in-memory index.
 const EXTENTS: usize = 60;
 /// Time between two rounds of messages, milliseconds.
 const STEP_MS: u64 = 10;
@@ -85,7 +85,7 @@ impl Backlog {
         }
     }
 
-    /// The reads that `work` takes after a restart.
+    /// Returns the number of storage reads that `work` needs after a restart.
     fn reads_of(&mut self, work: impl FnOnce(&mut World)) -> u64 {
         self.world.restart();
         self.world.run_until_idle();
@@ -153,7 +153,7 @@ fn messages_that_are_consumed_at_once_are_not_written_again() {
     }
     assert_eq!(moved(&world), 0);
     world.crash(|_, _| Kept::Nothing);
-    // The last ones are still there, in the one ledger.
+    // The last entries are still present in the topic's only ledger.
     let got = read_all(&mut world, &topic(1));
     let first = 250 - got.len() as u64;
     assert!((220..250).contains(&first), "{first}");
@@ -200,7 +200,7 @@ fn long_entries_stay_in_their_segments() {
     backlog.world.crash(|_, _| Kept::Nothing);
     backlog.assert_whole();
 
-    // Half of each segment dies, so the other half is copied.
+    // Consuming this topic makes half of each log segment garbage, so the other half is copied.
     let mut client = Client::connect(&mut backlog.world, 0);
     client.subscribe(&mut backlog.world, &topic(1), "s", false, 1);
     client.flow(&mut backlog.world, 1, 1000);
@@ -232,7 +232,7 @@ fn a_first_read_and_a_seek_by_time_take_a_few_reads() {
             assert_eq!(numbers(&client.receive(world, 1, 1)), [number]);
         };
         let reads = backlog.reads_of(seek);
-        // One of them finds where entries with a later publish time may begin.
+        // One of the reads finds where entries with a later publish time may begin.
         assert!(reads <= 6, "{reads} reads for message {number}");
     }
 }
@@ -250,7 +250,8 @@ fn a_ttl_is_exact_and_takes_a_few_reads() {
         world.apply_metadata(&policies_key(&topic(1)), r#"{"messageTTLInSeconds": 400}"#);
         assert_eq!(world.stats(&topic(1)).subscriptions["s"].backlog, 400);
     };
-    // The index, the backlog's first piece, the piece where the TTL ends, and one read ahead.
+    // Expect four reads: the index, the backlog's first table range, the range where the TTL ends,
+    // and one read-ahead.
     let reads = backlog.reads_of(expire);
     assert!(reads <= 4, "{reads} for the new TTL");
     let world = &mut backlog.world;
@@ -327,7 +328,7 @@ fn a_damaged_entry_stops_only_its_own_topic_and_is_never_skipped() {
     let mut backlog = Backlog::filled(3, 50);
     let files = backlog.world.wal(0).files();
     let (file, _) = files.iter().find(|(it, _)| it.has_short_pieces()).unwrap();
-    // In the third entry of topic 0.
+    // Damage the third entry of topic 0.
     backlog.world.wal(0).damage_file(*file, 150);
     (0..400).for_each(|_| backlog.round());
     assert!(tables(&backlog.world).tables < 20, "merges go on");
@@ -367,7 +368,8 @@ fn a_damaged_index_keeps_no_other_table_from_being_merged() {
 fn a_bad_sector_stops_neither_sorting_nor_merging_for_good() {
     for file in [FileId::segment(1), FileId::part(1, 1), FileId::index(1)] {
         let mut backlog = Backlog::new(config(), 3);
-        // In the segment, that is the header of the block of the second round.
+        // In the log segment, this offset is the header of the block with the second round of
+        // messages.
         let offset = file
             .as_segment()
             .map_or(100, |_| 4096 * (1 + backlog.world.wal(0).next_seq()));

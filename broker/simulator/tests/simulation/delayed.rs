@@ -16,7 +16,7 @@ use vela_simulator::scenario::NAMESPACE;
 use vela_simulator::{World, WorldConfig};
 
 const BOTH: [SubType; 2] = [SubType::Shared, SubType::KeyShared];
-/// The entries that a look-ahead lists.
+/// Number of upcoming delayed entries that a look-ahead request lists.
 const LISTED: usize = 3;
 
 fn world(change: impl Fn(&mut Settings)) -> (World, String, Client) {
@@ -43,7 +43,7 @@ fn metadata(world: &World, number: u64, after: u64, key: &str) -> MessageMetadat
     }
 }
 
-/// Publishes such a message, and returns its time.
+/// Publishes a message that is due in `after` milliseconds, and returns its delivery time.
 fn send(client: &mut Client, world: &mut World, number: u64, after: u64, key: &str) -> u64 {
     let metadata = metadata(world, number, after, key);
     client.send_metadata(world, metadata, number.to_string().as_bytes());
@@ -185,7 +185,7 @@ fn restarts_and_empty_rooms_lose_nothing_and_hurry_nothing() {
         client.expect_silence(&mut world);
         world.advance(4_000);
         client.expect_silence(&mut world);
-        // They become due while no consumer is connected.
+        // The messages become due while no consumer is connected.
         client.close_consumer(&mut world, 7);
         world.advance(5_000);
         client.expect_silence(&mut world);
@@ -266,7 +266,8 @@ fn what_is_due_respects_the_limit_of_a_subscription() {
     assert_eq!(client.texts(&mut world), ["2", "3"]);
 }
 
-/// More than fit in memory, all with one time, and with times in the reverse order of the log.
+/// Tests more delayed messages than fit in memory, both with equal delivery times and with times in
+/// reverse log order.
 #[test]
 fn more_than_memory_has_room_for() {
     for kind in BOTH {

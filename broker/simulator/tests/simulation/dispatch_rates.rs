@@ -18,7 +18,7 @@ pub fn rate(messages: i64, bytes: i64, period: u64) -> String {
     format!(r#"{{{limits},"ratePeriodInSecond":{period}}}"#)
 }
 
-/// Rates on all levels, for the random runs.
+/// Sets random dispatch rate limits on all levels, for the randomized tests.
 pub fn limit_at_random(settings: &mut Settings, rng: &mut Rng) {
     let mut rate = || DispatchRate {
         limit: Rate {
@@ -33,7 +33,7 @@ pub fn limit_at_random(settings: &mut Settings, rng: &mut Rng) {
     settings.dispatch_throttling_rate = rate().limit;
 }
 
-/// Does a subscription of the topic wait for a rate?
+/// Returns whether a subscription of the topic is waiting for a dispatch rate limiter.
 pub fn is_throttled(world: &mut World, topic: &str) -> bool {
     match world.ask(topic, TopicRequest::Stats { oldest: false }) {
         Some(Answer::Stats(stats)) => stats
@@ -81,7 +81,7 @@ impl Scene {
         }
     }
 
-    /// Messages that each consumer gets in so many milliseconds.
+    /// Returns the number of messages that each consumer receives within `ms` milliseconds.
     fn received(&mut self, ms: u64) -> [u64; 4] {
         self.world.pass(ms, 2);
         let mut counts = [0; 4];
@@ -98,13 +98,14 @@ fn every_rate_is_kept_within_two_percent_and_shared_evenly() {
         let mut rng = Rng::new(seed);
         let (level, in_bytes) = (seed % 4, seed / 4 % 2 == 1);
         let batch = rng.range(1, 5);
-        // Entries a second for each subscription, and what one of them costs.
+        // Choose the entries per second for each subscription, and the cost of one entry.
         let each = rng.range(3, 60);
         let cost = if in_bytes { entry_bytes() } else { batch };
         let period = if level < 2 { rng.range(1, 3) } else { 1 };
         let limit = (each * cost * period * [1, 2, 4, 4][level as usize]) as i64;
         let (messages, bytes) = if in_bytes { (-1, limit) } else { (limit, -1) };
-        // Where another rate decides, the broker's rate is just above it, and must not favour any subscription.
+        // If another limit is under test, set the broker's limit just above it; that must not
+        // favour any subscription.
         let broker = (each * cost * if level == 3 { 4 } else { 5 }).to_string();
         let setting = if in_bytes {
             "dispatchThrottlingRateInByte"

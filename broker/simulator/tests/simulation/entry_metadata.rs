@@ -36,7 +36,8 @@ fn connect(world: &mut World, supports: bool, version: i32) -> Client {
     Client::connect_with(world, 0, &command)
 }
 
-/// Of each entry that the client has received: its broker entry metadata and its number of messages.
+/// Returns the broker entry metadata and the message count of each entry that the client has
+/// received.
 fn received(world: &mut World, client: &mut Client) -> Vec<(Option<BrokerEntryMetadata>, u64)> {
     client.settle(world);
     let frames = client.inbox.drain(..);

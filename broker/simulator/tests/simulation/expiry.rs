@@ -203,7 +203,7 @@ const SUBSCRIPTIONS: [(&str, SubType, [u64; 2]); 3] = [
     ("f", SubType::Failover, [5, 6]),
 ];
 
-/// Consumers of all kinds in any order of events.
+/// A randomized run with consumers of all subscription types.
 struct Run {
     world: World,
     rng: Rng,
@@ -213,7 +213,7 @@ struct Run {
     published: Vec<u64>,
     stored: BTreeSet<usize>,
     held: Vec<(u64, MessageIdData, usize)>,
-    /// By subscription.
+    /// The acknowledged messages of each subscription.
     acked: [BTreeSet<usize>; 3],
 }
 
@@ -345,7 +345,7 @@ fn nothing_young_goes_and_nothing_old_stays() {
         config.settings.managed_ledger_max_entries_per_ledger = 10;
         config.settings.policies.max_unacked_per_consumer = 8;
         let mut world = World::new(config);
-        // A quota by age that evicts has to do the same as a TTL.
+        // An age-based backlog quota with eviction must behave like a TTL.
         if seed % 3 == 2 {
             let quota = super::quotas::quota(
                 QuotaKind::Age,

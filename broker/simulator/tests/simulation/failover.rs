@@ -18,7 +18,7 @@ fn join(client: &mut Client, world: &mut World, topic: &str, id: u64, name: &str
     client.subscribe_with(world, subscribe);
 }
 
-/// The ACTIVE_CONSUMER_CHANGEs so far: consumer, active.
+/// Returns the consumer id and `is_active` flag of each ACTIVE_CONSUMER_CHANGE received so far.
 fn changes(client: &mut Client, world: &mut World) -> Vec<(u64, bool)> {
     client.settle(world);
     let frames = client

@@ -1,4 +1,5 @@
-//! Expensive commands are spread over turns: a connection with many requests does not delay other connections.
+//! Expensive commands are spread over event loop iterations, so a connection with many requests
+//! does not delay other connections.
 
 use bytes::BytesMut;
 use vela_proto::command_subscribe::SubType;
@@ -7,12 +8,12 @@ use vela_proto::{ServerError, base_command::Type};
 use vela_simulator::client::{Client, say};
 use vela_simulator::{Step, World, WorldConfig};
 
-/// One core, so that turns can be counted.
+/// Creates a world with one core, so that its event loop iterations can be counted.
 fn world() -> World {
     World::new(WorldConfig::sized(1, 1))
 }
 
-/// Ends one turn and completes its output and writes, without starting another turn.
+/// Finishes one event loop iteration and completes its output and writes, without starting another.
 fn turn(world: &mut World) {
     world.apply(Step::Turn(0), usize::MAX);
     world.run_except(|step| !matches!(step, Step::Output(_) | Step::Write(_)));
@@ -35,7 +36,7 @@ fn two_hundred_subscribes_in_one_write_let_others_through() {
         all.extend_from_slice(&say::bytes(&say::subscribe_command(subscribe)));
     }
     world.feed(greedy.peer, &all);
-    // Everything that the sockets have is read before the turn ends.
+    // Read all pending socket data before the event loop iteration ends.
     let read = |world: &mut World| {
         world.run_except(|step| !matches!(step, Step::Read(_) | Step::Frames(_)));
     };
@@ -212,7 +213,7 @@ fn the_patterns_of_watchers_are_bounded_by_their_bytes() {
     client.expect(&mut world, Type::WatchTopicListSuccess);
 }
 
-/// A connection with an Exclusive consumer on each of so many subscriptions.
+/// Creates a connection with `consumers` Exclusive consumers, each on its own subscription.
 fn crowded(consumers: u64) -> (World, String, Client) {
     let (mut world, topic, mut client) = world().with_client(0);
     for id in 0..consumers {
@@ -260,7 +261,7 @@ fn the_receipts_of_one_commit_are_spread_over_turns() {
     config.audits = false;
     let (mut world, topic, mut client) = World::new(config).with_producer(0);
     client.producer(&mut world, &topic, 2);
-    // Producers that take turns share no run of receipts.
+    // Alternate between two producers, so that their receipts cannot be grouped.
     (0..SENDS).for_each(|n| client.send(&mut world, 1 + n % 2, n, ""));
     world.run_except(|step| matches!(step, Step::Write(_) | Step::WriteYounger(_)));
     world.engine_mut(0).take_work();

@@ -151,7 +151,8 @@ fn a_damaged_block_is_counted_once() {
     }
 }
 
-/// Entries that are left of 64 KiB messages in one ledger, after the disk has filled and the retention was lowered.
+/// Publishes `count` messages of 64 KiB to one ledger, fills the disk and lowers the retention.
+/// Returns the number of remaining entries.
 fn left_of(count: u64, retention: (i64, i64), subscribed: bool) -> u64 {
     let (mut world, mut client) = start();
     retain(&mut world, TOPIC, (-1, -1));

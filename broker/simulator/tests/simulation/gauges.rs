@@ -1,5 +1,6 @@
-//! No gauge goes stale. Clients, policies and an operator act on a topic at random. After each action, [`check`] computes
-//! the gauges anew, entry by entry, from the records of the log and from what the clients have seen.
+//! Tests that no gauge becomes stale. Clients, policies and an operator act on a topic at random.
+//! After each action, [`check`] recomputes the gauges entry by entry, from the log's records and
+//! from what the clients have seen.
 
 mod check;
 
@@ -28,7 +29,7 @@ const ENTRY_BYTES: u64 = 100;
 const MAX_UNACKED: u64 = 12;
 const QUOTA_BYTES: u64 = 15 * ENTRY_BYTES;
 const QUOTA_SECONDS: u64 = 8;
-/// Messages per second.
+/// The dispatch rate limit, in messages per second.
 const DISPATCH_RATE: u64 = 2;
 const TXN_TIMEOUT_MS: u64 = 86_400_000;
 /// The producer that waits for exclusive access.
@@ -43,12 +44,12 @@ const SUBSCRIPTIONS: [(&str, SubType); 4] = [
     (READER, SubType::Shared),
 ];
 
-/// An entry with a receipt.
+/// A published entry for which a receipt was received.
 struct Sent {
-    /// A bit for each of its messages.
+    /// A bit set with one bit for each of the entry's messages.
     messages: i64,
     published_ms: u64,
-    /// 0 if it is not delayed.
+    /// The delivery time, or 0 if the entry is not delayed.
     due_ms: u64,
     txn: Option<Txn>,
 }
@@ -63,13 +64,14 @@ struct Producer {
 /// A connected consumer, named by its id.
 struct Consumer {
     subscription: &'static str,
-    /// Permits given, less the messages received.
+    /// The permits granted minus the messages received.
     permits: i64,
-    /// Messages that were left out of its batches. The broker may take as many permits back.
+    /// The number of messages omitted from partly delivered batches. The broker may reclaim that
+    /// many permits.
     left_out: i64,
-    /// The entries that it has received and not given back.
+    /// The entries that the consumer has received and not returned for redelivery.
     held: Vec<Position>,
-    /// What ACTIVE_CONSUMER_CHANGE said last.
+    /// The value from the last ACTIVE_CONSUMER_CHANGE.
     is_active: bool,
 }
 
@@ -84,10 +86,10 @@ struct Run {
     txn: Option<Txn>,
     /// The number of the last transaction, and when it was opened.
     last_txn: (u64, u64),
-    /// The entries that aborts have given back.
+    /// The entries that transaction aborts have returned for redelivery.
     given_back: BTreeSet<Position>,
     has_rate: bool,
-    /// The ledgers that were closed by this time may have left the disk.
+    /// The ledgers that were closed by this time may have been offloaded.
     offloaded_ms: u64,
     quota: Option<QuotaKind>,
 }
@@ -152,7 +154,7 @@ impl Run {
         self.producers.remove(&id);
     }
 
-    /// Has all blocks sorted, and reports that the closed ledgers have left the disk.
+    /// Sorts all blocks into tables, and reports the closed ledgers as offloaded.
     fn offload(&mut self) {
         let ((core, shard), now) = (self.world.home(&self.topic), self.world.now);
         let state = OffloadState {
@@ -169,7 +171,7 @@ impl Run {
         self.offloaded_ms = now.wall_ms;
     }
 
-    /// Runs until the world is idle, and has the clients take note of what they were sent.
+    /// Runs until the simulation is idle, and records the frames that the clients received.
     fn settle(&mut self) {
         self.client.settle(&mut self.world);
         for incoming in std::mem::take(&mut self.client.inbox) {
@@ -284,7 +286,8 @@ impl Run {
             .pick(&Vec::from_iter(self.sent.keys().rev().take(20).copied()))
     }
 
-    /// A consumer does something, if there is one and it has the entry for it.
+    /// Performs a random action of a random consumer. Returns `None` if there is no consumer or no
+    /// suitable entry.
     fn consume(&mut self) -> Option<()> {
         let number = self
             .rng
@@ -294,7 +297,8 @@ impl Run {
         let held = self
             .rng
             .pick(&consumer.held[consumer.held.len().saturating_sub(8)..]);
-        // The log has no ack sets of a reader to compare with.
+        // Readers do not acknowledge partial batches here, because the log has no ack sets of
+        // theirs to compare with.
         let in_part = consumer.subscription != READER && self.rng.one_in(2);
         let part = held.map(|at| {
             let left = self.sent[&at].messages & !(1 << self.rng.below(3));
@@ -315,7 +319,8 @@ impl Run {
             ),
             // Applications cancel a delayed message by its id.
             11..13 => say::ack(number, vec![id(any)], false, None),
-            // The log has no reservations of a reader either.
+            // Readers do not acknowledge in transactions here, because the log does not record
+            // their reservations.
             13..18 if consumer.subscription == READER => return None,
             13..15 => txn::ack(self.txn?, number, id(any)),
             15..18 => txn::ack(self.txn?, number, part?),
@@ -360,7 +365,7 @@ impl Run {
         self.client.say(&mut self.world, &txn::end(open, commits));
     }
 
-    /// An admin call. It may be refused.
+    /// Makes a random admin call, which may be rejected.
     fn administer(&mut self) {
         let (name, _) = self.rng.pick(&SUBSCRIPTIONS).unwrap();
         let of = |request| TopicRequest::Subscription {
@@ -392,7 +397,8 @@ impl Run {
         self.world.ask(&self.topic, request).unwrap();
     }
 
-    /// 0: none, 1: a TTL, 2 and 3: eviction by size and by age, 4: a dispatch rate.
+    /// Sets the policy selected by `number`. 0: none, 1: a TTL, 2: eviction by size, 3: eviction by
+    /// age, 4: a dispatch rate.
     fn set_policy(&mut self, number: u64) {
         let evict = |kind, limit: u64| {
             (
@@ -516,7 +522,8 @@ fn gauges_follow_producers_a_view_a_dispatch_rate_and_offloaded_ledgers() {
 
 #[test]
 fn delayed_messages_that_an_abort_gives_back_come_once_and_at_their_time() {
-    // With room for some times or for all; read before the acknowledgment, before the abort, after it, or when due.
+    // Vary whether memory holds some or all delivery times, and whether dispatch reads the entries
+    // before the ack, before the abort, after it, or when they are due.
     for (seed, kind, flow_at) in (0..16).map(|n| (n % 2, n as usize / 2 % 2, n / 4)) {
         let mut run = Run::new(seed);
         run.join(SUBSCRIPTIONS[kind], 1);

@@ -1,4 +1,5 @@
-//! What a subscription keeps for single messages is charged, pauses it when memory is full, and is handled in steps.
+//! A subscription's per-message state is charged to the memory account, pauses the subscription
+//! when memory is full, and is processed incrementally.
 
 mod cold;
 mod counts;
@@ -44,13 +45,13 @@ fn plain(_: u64) -> MessageMetadata {
     MessageMetadata::default()
 }
 
-/// Leaves no memory for anybody.
+/// Uses up all of the broker's memory.
 fn exhaust(world: &mut World) {
     world.account().set_limit(128 << 20);
     world.account().set_other(128 << 20);
 }
 
-/// Other subscriptions of the tenant take a quarter of the headroom.
+/// Simulates other subscriptions of the tenant using a quarter of the memory headroom.
 fn crowd(world: &mut World) -> Charge {
     let account = world.account();
     account.set_limit(128 << 20);
@@ -95,7 +96,8 @@ fn a_large_cursor_gets_only_its_holes_until_they_are_closed() {
     client.flow(&mut world, 8, 5000);
     assert_eq!(client.messages(&mut world).len(), 4010);
     let mut holes = client.receive(&mut world, 7, 100);
-    // Neither was delivered, but only the first would open a hole.
+    // Neither range was delivered, but only acknowledging the first would open a new acknowledgment
+    // hole.
     assert_eq!(try_ack(&mut world, &mut client, &ids[4005..4007]), REFUSED);
     assert_eq!(try_ack(&mut world, &mut client, &ids[3998..3999]), None);
     client.flow(&mut world, 7, 5000);
@@ -287,7 +289,8 @@ fn a_consumer_gives_its_messages_back_in_steps_and_in_order() {
     }
 }
 
-/// The unacknowledged messages before any further turn.
+/// Returns the number of unacknowledged messages as of now, before any further event loop
+/// iteration.
 fn unacked_now(world: &mut World, topic: &str) -> u64 {
     let answer = world.request_topic(topic, TopicRequest::Stats { oldest: false });
     world.run_until_idle();

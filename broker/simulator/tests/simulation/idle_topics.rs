@@ -1,4 +1,5 @@
-//! Topics without clients leave memory. Clients, lists and policies find them as if they had stayed.
+//! Topics without clients are unloaded from memory. To clients, topic lists and policies they
+//! behave as if they had stayed loaded.
 
 mod floods;
 mod policies;
@@ -28,7 +29,8 @@ fn name(local: impl std::fmt::Display) -> String {
     format!("persistent://public/default/{local}")
 }
 
-/// Gives a topic the subscription `s` and messages, acknowledges the first of them, and leaves.
+/// Creates the subscription `s` on a topic, publishes `messages` messages, acknowledges the first
+/// `acked`, and disconnects.
 fn visit(world: &mut World, topic: &str, messages: u64, acked: u32) {
     let mut client = Client::producing(world, 0, topic);
     client.subscribe(world, topic, "s", true, 1);
@@ -50,7 +52,8 @@ fn create(world: &mut World, count: usize) {
     world.run_until_idle();
 }
 
-/// The number of loaded topics, and the sums of all. It loads none.
+/// Scrapes the metrics without loading any topic. Returns the number of loaded topics and the sums
+/// over all topics.
 fn scrape(world: &mut World) -> (u64, MetricValues) {
     scrape_with(world, |_| {})
 }
@@ -91,7 +94,7 @@ fn loads(world: &World) -> u64 {
     world.engine(0).stats().counters.topic_loads
 }
 
-/// A topic with one message of backlog, whose state is in a catalog.
+/// Creates an idle topic with a backlog of one message, whose state is stored in a catalog file.
 fn stored() -> (World, String) {
     let (mut world, topic) = (World::new(config(true)), name("t"));
     visit(&mut world, &topic, 2, 1);

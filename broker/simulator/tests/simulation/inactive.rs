@@ -200,7 +200,7 @@ struct Actor {
     next: u64,
     /// What each request asked for: the topic, and whether it is a producer.
     asked: BTreeMap<u64, (usize, bool)>,
-    /// Topics by producer id, and whether it is open.
+    /// By producer id: the topic, and whether the producer is open.
     producers: BTreeMap<u64, (usize, bool)>,
     consumers: BTreeMap<u64, (usize, bool)>,
     sequence: u64,
@@ -211,7 +211,8 @@ struct Actor {
 
 #[derive(Default)]
 struct Of {
-    /// A SUBSCRIBE was answered, and no crash or loss has made that uncertain since.
+    /// Whether a SUBSCRIBE succeeded, and no crash or lost connection has since made the
+    /// subscription's existence uncertain.
     subscribed: bool,
     /// Messages whose producer got a receipt while the subscription could not be deleted.
     owed: BTreeSet<u64>,

@@ -9,7 +9,8 @@ use vela_simulator::scenario::{NAMESPACE, policies_key};
 
 const EVERY_SECOND: (&str, &str) = ("brokerDeleteInactiveTopicsFrequencySeconds", "1");
 
-/// Does the topic outlast a producer that publishes so many messages and leaves?
+/// Returns whether the topic still exists after a producer publishes `messages` messages and
+/// disconnects.
 fn stays(world: &mut World, topic: &str, messages: u64) -> bool {
     let mut client = Client::producing(world, 0, topic);
     client.publish_many(world, 0..messages, "m");

@@ -1,4 +1,4 @@
-//! A job queue loses no job in silence.
+//! A subscription used as a job queue never loses a message silently.
 
 use vela_engine::admin::{SkippedId, SubscriptionRequest, TopicRequest};
 use vela_log::Position;
@@ -74,7 +74,8 @@ fn lost_connections_raise_only_the_count_of_the_job_that_kills_its_workers() {
                     .iter()
                     .all(|it| it.entry == 40 || it.redelivery_count == 0)
         );
-        // The acknowledgments of the jobs before it die with the worker.
+        // The worker crashes on entry 40, and its acknowledgments of the earlier jobs are lost with
+        // it.
         if got
             .iter()
             .any(|it| it.entry == 40 && it.redelivery_count < 3)

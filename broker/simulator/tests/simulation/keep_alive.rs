@@ -24,7 +24,8 @@ fn pass_unread(world: &mut World, peer: Peer, seconds: u32) {
     }
 }
 
-/// The runtime does not read the socket of a name's holder, so its PONG cannot arrive: the holder counts as alive.
+/// If the runtime is not reading the socket of the producer that holds a name, its PONG cannot
+/// arrive, so that producer counts as alive.
 #[test]
 fn a_holder_that_is_not_read_is_not_taken_for_dead() {
     let (mut world, topic, mut holder, mut newcomer) = held_name(WorldConfig::default());
@@ -56,7 +57,7 @@ fn a_holder_that_is_not_read_is_not_taken_for_dead() {
     assert!(!world.is_open(holder.peer), "nothing excused it any more");
 }
 
-/// A holder that disconnects frees the name at once, whether its socket is read or not.
+/// A producer that disconnects frees its name immediately, whether or not its socket is being read.
 #[test]
 fn a_holder_that_leaves_while_it_is_not_read_makes_room() {
     let (mut world, topic, mut holder, mut newcomer) = held_name(WorldConfig::default());
@@ -68,7 +69,8 @@ fn a_holder_that_leaves_while_it_is_not_read_makes_room() {
     newcomer.expect(&mut world, Type::ProducerSuccess);
 }
 
-/// A holder whose publishes wait for the disk is not read either: its PONG is processed when reading resumes.
+/// A producer whose publishes wait for the disk is not read either. Its PONG is processed when
+/// reading resumes.
 #[test]
 fn a_holder_whose_publishes_wait_is_asked_and_heard_later() {
     for alive in [true, false] {
@@ -92,8 +94,9 @@ fn a_holder_whose_publishes_wait_is_asked_and_heard_later() {
     }
 }
 
-/// A hold for memory is not the peer's fault, so it excuses silence for as long as it lasts. A hold for a rate follows
-/// from what the peer sent and may last for years, so it excuses silence only for a bounded time.
+/// A connection paused for lack of memory is not at fault, so it is exempt from the keep-alive
+/// timeout for the whole pause. A pause for a publish rate results from what the client sent and
+/// may last for years, so its exemption is limited in time.
 #[test]
 fn a_rate_excuses_silence_for_ten_intervals_and_memory_for_ever() {
     for by_rate in [false, true] {
@@ -112,7 +115,8 @@ fn a_rate_excuses_silence_for_ten_intervals_and_memory_for_ever() {
     }
 }
 
-/// Only silence is bounded: a peer that sends a frame now and then may be held for as long as its rate requires.
+/// Only silence is limited: a client that occasionally sends a frame may stay paused for as long as
+/// its publish rate requires.
 #[test]
 fn whoever_is_heard_while_a_rate_holds_it_stays() {
     let mut world = World::with_settings(|s| s.policies.publish_rate.messages = 1);
@@ -126,8 +130,8 @@ fn whoever_is_heard_while_a_rate_holds_it_stays() {
     assert!(world.is_open(client.peer));
 }
 
-/// Unread output stops the peer's requests, which is the peer's own fault and no excuse. A peer that reads slowly is
-/// alive.
+/// A client that does not read its output gets its requests paused. That is its own fault, so the
+/// keep-alive timeout still applies. A client that reads slowly counts as alive.
 #[test]
 fn a_peer_that_does_not_read_its_output_is_silent() {
     for reads in [true, false] {
@@ -162,7 +166,8 @@ fn a_peer_that_does_not_read_its_output_is_silent() {
     }
 }
 
-/// Two requests for names start at different times and are checked together, late: the first verdict applies to both.
+/// Two liveness probes for producer names start at different times and are evaluated together,
+/// late. The first result applies to both.
 #[test]
 fn a_holder_found_dead_is_dead_for_all_who_ask() {
     let (mut world, topic, mut holder, mut newcomer) = held_name(WorldConfig::default());

@@ -1,4 +1,5 @@
-//! Everything that keeps entries: the diagnosis names it, and a policy overrides it.
+//! For each cause that retains a topic's entries, tests that the diagnosis reports it and that a
+//! policy can override it.
 
 use serde_json::json;
 use vela_engine::admin::diagnosis::{Cause, Filter, Keeper};
@@ -17,11 +18,11 @@ use super::quotas::quota;
 use super::retention::{HOUR, MINUTE, reader, retain};
 
 const TOPIC: &str = "persistent://public/default/t";
-/// Ten closed ledgers of 0.3 MB, and an open one of half that.
+/// Number of messages that fill ten closed ledgers of 0.3 MB and half of an open ledger.
 const MESSAGES: u64 = 315;
 const SIZE: usize = 10_000;
 const OPEN: u64 = 15;
-/// The open ledger and the three before it reach 1 MiB.
+/// Number of messages in the open ledger and the three before it, which together reach 1 MiB.
 const IN_A_MEBIBYTE: u64 = 105;
 const TTL: &str = r#"{"message_ttl_in_seconds": 60}"#;
 const EVICT: &str = "consumer_backlog_eviction";

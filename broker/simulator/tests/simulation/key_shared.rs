@@ -10,7 +10,8 @@ use super::consume::filled;
 use vela_simulator::World;
 use vela_simulator::client::{Client, say};
 
-/// SUBSCRIBE of a consumer that wants these hashes. With two consumers, "low" keys are the first one's.
+/// Builds the SUBSCRIBE of a sticky consumer for the hash range `first..=last`. With two consumers,
+/// the first gets the "low" keys.
 pub fn wanting(topic: &str, id: u64, request: u64, first: i32, last: i32) -> BaseCommand {
     let mut subscribe = say::subscribe(topic, "s", true, id, request);
     subscribe.sub_type = SubType::KeyShared as i32;
@@ -25,7 +26,7 @@ pub fn wanting(topic: &str, id: u64, request: u64, first: i32, last: i32) -> Bas
     say::subscribe_command(subscribe)
 }
 
-/// Low and high keys by their slots among ranges (Murmur3 as the protocol has it).
+/// Keys whose Murmur3 hashes fall into the low and the high half of the hash range.
 const LOW: &str = "key1";
 pub const HIGH: &str = "hello";
 
@@ -44,7 +45,8 @@ fn reading_goes_on_as_far_as_the_look_ahead() {
     });
     low_and_high(&mut client, &mut world, &topic);
     client.flow(&mut world, 8, 100);
-    // 7 has no credit: four of its messages may wait, two per consumer, and nothing after the fourth is read.
+    // Consumer 7 has no permits. Four of its messages may wait (two per consumer), and nothing
+    // after the fourth is read.
     for i in 0..4 {
         client.publish_keyed(&mut world, i * 2, HIGH, &format!("high{i}"));
         client.publish_keyed(&mut world, i * 2 + 1, LOW, &format!("low{i}"));
@@ -56,7 +58,7 @@ fn reading_goes_on_as_far_as_the_look_ahead() {
         client.deliveries(&mut world),
         (0..4).map(high).collect::<Vec<_>>()
     );
-    // One message is delivered, which makes room.
+    // Delivering one waiting message frees look-ahead capacity.
     client.flow(&mut world, 7, 1);
     assert_eq!(client.deliveries(&mut world), [low(0), high(4)]);
     for i in 4..9 {
@@ -103,7 +105,7 @@ fn a_consumer_with_too_much_unacknowledged_holds_up_its_own_keys_only() {
     let texts: Vec<String> = got.iter().map(|m| m.text()).collect();
     assert_eq!(texts, ["low0", "low1", "high"]);
     client.ack(&mut world, 7, vec![got[0].id()], false);
-    // Half is acknowledged.
+    // Half of the unacknowledged messages are now acknowledged, which unblocks the consumer.
     assert_eq!(client.texts(&mut world), ["low2"]);
     client.ack(&mut world, 7, vec![got[1].id()], false);
     assert_eq!(client.texts(&mut world), ["low3"]);
@@ -142,7 +144,7 @@ fn a_chunked_message_is_finished_where_it_was_begun() {
     let (mut world, topic, mut client) = filled(&[]);
     client.join(&mut world, &topic, SubType::KeyShared, 7, "old");
     client.flow(&mut world, 7, 100);
-    // Keys that move to "new" are found by trying.
+    // Publish many keys, so that some of them move to the consumer "new".
     for i in 0..20 {
         client.publish_keyed(&mut world, i, &format!("k{i}"), &format!("k{i}"));
     }
@@ -264,7 +266,8 @@ fn an_exclusive_consumer_is_sent_only_the_keys_it_names_and_pays_for_no_others()
     }
 }
 
-/// Readers of the Java client: a cursor of its own, from the earliest message on.
+/// A reader with key hash ranges, as in the Java client: a non-durable cursor that starts at the
+/// earliest message.
 #[test]
 fn a_reader_of_some_keys() {
     let (mut world, topic, mut client) = filled(&[]);
@@ -303,13 +306,14 @@ fn key_shared_can_be_switched_off() {
     assert!(text.contains("subscriptionKeySharedEnable"), "{text}");
 }
 
-/// A refused consumer leaves nothing behind, and a holder that does not answer gives its ranges up.
+/// A rejected consumer leaves no state behind, and a consumer that fails the liveness check loses
+/// its hash ranges.
 #[test]
 fn the_holder_of_a_range_is_asked_for_a_sign_of_life() {
     let (mut world, topic, mut client) = filled(&["a"]);
     client.say(&mut world, &wanting(&topic, 7, 90, 0, 65_535));
     client.success(&mut world, 90);
-    // A holder on the same connection needs no liveness check.
+    // A conflicting consumer on the same connection needs no liveness check.
     client.say(&mut world, &wanting(&topic, 8, 91, 5, 6));
     let text = client.expect_error(&mut world, 91, ServerError::ConsumerAssignError);
     assert!(text.contains("[5, 6] overlaps [0, 65535]"), "{text}");

@@ -1,4 +1,5 @@
-//! Bounds at which a guarantee is given up: that hits the right item, also after a start, and is counted.
+//! Limits at which a guarantee is given up (lapses): the right item is affected, also after a
+//! restart, and the event is counted.
 
 use vela_engine::admin::TopicRequest;
 use vela_engine::lapses::Lapse;
@@ -10,7 +11,7 @@ use super::dedup::{self, open};
 use vela_simulator::client::{Client, say, transactions as txn};
 use vela_simulator::{World, WorldConfig};
 
-/// The ways in which a shard of core 1 is loaded anew, and none.
+/// The ways to reload a shard of core 1, starting with a no-op.
 const LOADS: [fn(&mut World); 4] = [
     |_| {},
     |world| world.restart(),
@@ -21,7 +22,7 @@ const LOADS: [fn(&mut World); 4] = [
     },
 ];
 
-/// A topic that has room for four producers, and `p0` to `p2` connected.
+/// Creates a topic whose deduplication remembers four producers, with `p0` to `p2` connected.
 fn three_producers() -> (World, String, Client) {
     let mut config = dedup::config();
     config.settings.broker_deduplication_max_number_of_producers = 4;
@@ -41,7 +42,8 @@ fn deduplication_replaces_producers_in_the_order_in_which_they_left() {
         for id in [0, 2, 1] {
             client.close_producer(&mut world, id);
         }
-        // Time stores the order, and so does a new name.
+        // The order of disconnects is persisted either by the periodic check or when a new producer
+        // name is registered.
         match waits {
             true => world.elapse(60_000),
             false => _ = open(&mut world, &mut client, &topic, 3, "p3"),
@@ -59,7 +61,7 @@ fn deduplication_replaces_producers_in_the_order_in_which_they_left() {
         }
         world.cut(client.peer);
         assert_eq!(open(&mut world, &mut others, &topic, 0, "p0"), 7);
-        // Only `p3` can be away and remembered.
+        // Only `p3` can be disconnected and still remembered.
         let ranks = world.logged(&topic).properties;
         assert!(ranks.keys().all(|key| key == "left/3"), "{ranks:?}");
     }
@@ -103,7 +105,7 @@ fn a_coordinator_forgets_the_oldest_commit_and_not_the_lowest_number() {
         [(); 7].map(|()| txn::opened(&call(&mut world, &txn::begin(3, 60_000))));
     let commit = |world: &mut World, id| txn::error(&call(world, &txn::end(id, true)));
     assert_eq!([first, second].map(|id| commit(&mut world, id)), [None; 2]);
-    // Later commits, with aborts between them, use up the room.
+    // Later commits, with aborts between them, use up the coordinator's capacity for outcomes.
     world.crash_and_alter(
         |_, _| Kept::Nothing,
         |shard| {
@@ -185,6 +187,7 @@ fn closed_producers_beyond_the_bound_of_a_connection_are_reported() {
         world.lapses(Lapse::ClosedProducers)
     };
     assert!((0..50_000).step_by(100).all(|id| close(id..id + 100) == 0));
-    // An id that is remembered needs no room, and one lapse makes room for many.
+    // An id that is already remembered needs no extra capacity, and one eviction frees capacity for
+    // many ids.
     assert_eq!([0..1, 50_000..50_001, 50_001..50_100].map(close), [0, 1, 1]);
 }

@@ -119,7 +119,7 @@ fn who_follows_a_topic_hears_of_new_partitions_until_he_closes() {
             );
         }
         client.say(&mut world, &close(8));
-        // An id that is used again follows the new topic only.
+        // A reused session id follows only the new topic.
         client.say(&mut world, &look_up(9, "other"));
         next_layout(&mut world, client).1.unwrap();
     }
@@ -259,7 +259,7 @@ fn more_members_than_segments_wait_and_take_over() {
     client.expect_silence(&mut world);
 }
 
-/// Nothing may leave a client waiting: it has no time limit of its own for most of these.
+/// No command may go unanswered, because the client has no timeout for most of these commands.
 #[test]
 fn every_command_of_the_new_api_has_an_answer_or_ends_the_connection() {
     use ServerError::{InvalidTopicName, NotAllowedError, TopicNotFound};
@@ -288,7 +288,7 @@ fn every_command_of_the_new_api_has_an_answer_or_ends_the_connection() {
     assert_eq!(joined(&mut world, &mut client, 3), Err(TopicNotFound));
     client.say(&mut world, &join(3, 1, T, &"x".repeat(5000)));
     assert_eq!(joined(&mut world, &mut client, 3), Err(NotAllowedError));
-    // Unknown ids.
+    // Close a session and leave a group with unknown ids.
     client.say(&mut world, &close(77));
     client.say(&mut world, &leave(4, 77));
     client.success(&mut world, 4);

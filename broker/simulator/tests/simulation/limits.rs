@@ -66,7 +66,8 @@ fn producers_and_consumers_of_a_topic_are_limited() {
     client.subscribe(&mut world, &topic, "b", true, 4);
 }
 
-/// Topics of all cores count, partitions of existing topics do not, and a deletion makes room.
+/// The namespace's topic limit counts the topics of all cores but not the partitions of existing
+/// topics, and a deletion frees a slot.
 #[test]
 fn a_namespace_has_no_more_topics_than_it_may() {
     const TOO_MANY: &str = "Exceed maximum number of topics in namespace.";
@@ -116,7 +117,7 @@ fn one_address_has_its_share_of_a_topic() {
     let mut other = Client::connect(&mut world, 0);
     client.producer(&mut world, &topic, 1);
     client.subscribe(&mut world, &topic, "a", true, 1);
-    // The port does not make it another address.
+    // A different port still counts as the same client address.
     let (error, text) = refused(&mut world, &mut other, &topic, 1);
     assert_eq!(error, ServerError::ProducerBusy);
     assert!(text.contains("127.0.0.1"), "{text}");

@@ -1,4 +1,5 @@
-//! Vela as the target of another Vela: each entry is stored once, and a new one is never taken for a repeat.
+//! Vela as the replication target of another Vela: each entry is stored once, and a new entry is
+//! never mistaken for a duplicate.
 
 use std::sync::Arc;
 
@@ -57,7 +58,8 @@ fn open(world: &mut World) -> Client {
 }
 
 fn send(world: &mut World, client: &Client, position: &str, stamp: Option<u64>, text: &str) {
-    // The original producer's id may be above any stamp.
+    // The original producer's sequence id may be higher than any ledger stamp, which is sent in
+    // `highest_sequence_id`.
     let sequence_id = u64::MAX >> 1;
     let command = proto::CommandSend {
         producer_id: 1,
@@ -118,7 +120,8 @@ fn a_clock_that_steps_back_neither_doubles_nor_hides_entries() {
         assert_eq!(is_stored(&mut world, "8:0", stamp(1, HOUR + 900)), is_new);
         assert_eq!(is_stored(&mut world, "9:0", stamp(1, HOUR)), is_new);
     }
-    // The clock was an hour ahead. A copy of the directory is restored after its correction.
+    // The source's clock was an hour ahead. After it is corrected, a copy of the source's data
+    // directory is restored.
     assert!(is_stored(&mut world, "10:0", stamp(1, 100)));
     assert!(is_stored(&mut world, "9:0", stamp(1, 200)));
 }
@@ -136,7 +139,7 @@ fn a_mark_outlasts_time_other_producers_and_the_end_of_deduplication() {
     for on in [true, false] {
         deduplicate(&mut world, on);
         world.pass(8 * HOUR, 10 * MINUTE);
-        // Else each check of retention would load the topic.
+        // The summary must report no sequence ids, or each retention check would load the topic.
         assert!(!Summary::of(&world.logged(TOPIC)).has_sequences);
         world.restart();
         assert!(!is_stored(&mut world, "1:0", 1));

@@ -1,4 +1,5 @@
-//! The account of memory: whatever a tenant repeats is refused in time, its neighbour is served, and charges come back.
+//! Memory accounting: any request that a tenant repeats is rejected in time, other tenants are
+//! still served, and charges are released.
 
 use vela_engine::admin::{Answer, CursorTarget, Request, SubscriptionRequest, TopicRequest};
 use vela_engine::name::TopicName;
@@ -37,7 +38,7 @@ fn world() -> World {
     world
 }
 
-/// Gives the greedy tenant all memory up to the full mark, and a little more.
+/// Charges the greedy tenant enough memory to put the broker slightly above its "full" threshold.
 fn fill(world: &World) -> Charge {
     let account = world.account();
     account.charge(Kind::Topics, Owner::tenant("greedy"), account.full_mark())
@@ -47,7 +48,8 @@ fn long(number: u64) -> String {
     format!("{number:04000}")
 }
 
-/// Repeats `ask` until its answer names the lack of memory, which must be at the full mark.
+/// Repeats `ask` until its response reports a lack of memory, which must happen at the "full"
+/// threshold.
 fn until_refused(world: &mut World, mut ask: impl FnMut(&mut World, u64) -> String) {
     let refused = (1..400).find(|number| ask(world, *number).contains(REASON));
     let account = world.account();
@@ -352,7 +354,7 @@ fn peers_that_do_not_read_are_closed_only_when_their_output_fills_the_memory() {
 fn a_command_whose_ids_would_not_fit_ends_its_connection() {
     let ids = vec![say::id(0, 0); 20_000];
     for command in [
-        // An individual ACK is decoded in parts.
+        // Use a cumulative ACK, because an individual ACK is decoded in parts.
         say::ack(1, ids.clone(), true, None),
         say::redeliver(1, ids, None),
     ] {

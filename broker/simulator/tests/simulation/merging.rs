@@ -1,4 +1,5 @@
-//! Sorting and merging free room: one topic that nobody reads does not keep the disk space of the others.
+//! Sorts and merges free disk space: one topic that nobody reads does not pin the log segments that
+//! it shares with other topics.
 
 use vela_engine::CoreEngine as _;
 use vela_log::block::PAGE;
@@ -53,7 +54,7 @@ pub(crate) fn moved(world: &World) -> u64 {
 fn disk(world: &World) -> u64 {
     let (segments, files) = (world.wal(0).segments(), world.wal(0).files());
     let segments = segments.iter().map(|segment| segment.bytes);
-    // With segments this small, the padding of a file to a page would count for much.
+    // Exclude one page per file: with segments this small, file padding would distort the result.
     let files = files.iter().map(|(_, len)| len - PAGE as u64);
     segments.chain(files).sum()
 }
@@ -138,7 +139,7 @@ fn sorts_shrink_when_memory_is_full_and_lose_nothing() {
         let state = world.logged(&topic(0));
         state.ledgers.ledgers().map(|it| it.sorts.1).max().unwrap()
     };
-    // 1.2 MB in sorts of a sixteenth of the headroom, which is 256 KiB.
+    // The 1.2 MB are sorted in jobs of a sixteenth of the memory headroom, which is 256 KiB.
     assert_eq!([sorts(0), sorts(12 << 20)], [1, 5]);
 }
 
@@ -171,7 +172,7 @@ fn with_a_rate_of_zero_nothing_is_copied() {
 
 #[test]
 fn a_crash_at_any_step_loses_nothing() {
-    // Until a run in which the segments were dropped before the crash.
+    // Crash after more and more steps, until the segments are deleted before the crash.
     for steps in 0.. {
         let mut world = thin_log(config());
         while !world.wal(0).has_work(Lane::Sort) {
@@ -221,7 +222,7 @@ fn on_a_full_disk_the_originals_stay_and_everything_can_be_read() {
 #[test]
 fn with_little_room_segments_go_before_the_next_ones_are_copied() {
     let mut config = config();
-    // A sort reads eight times as much, which is a segment.
+    // A sort reads eight times `sort_bytes`, which is one segment.
     config.shard.sort_bytes = SEGMENT as usize / 8;
     let mut world = thin_log(config);
     let now = world.now;
@@ -234,7 +235,8 @@ fn with_little_room_segments_go_before_the_next_ones_are_copied() {
     assert_bound(&mut world, 2);
 }
 
-/// A sort leaves a long run in its segment, so it only takes room. Sorts in a row would use up the headroom.
+/// A sort leaves a long run of entries in its log segment, so it only consumes disk space.
+/// Consecutive sorts without a merge would use up the disk's headroom.
 #[test]
 fn with_little_room_a_merge_frees_each_sorted_segment_before_the_next_sort() {
     let mut config = config();

@@ -1,4 +1,5 @@
-//! Sending clients to another cluster: who is told when, and that nothing confirmed is left behind.
+//! Migrating clients to another cluster: which clients are redirected when, and that no confirmed
+//! message is left behind.
 
 use serde_json::{Value, json};
 use vela_engine::admin::{SubscriptionRequest, TopicRequest};
@@ -141,7 +142,7 @@ fn producers_wait_for_the_backlog_of_a_replicator() {
     world.ask(&topic, TopicRequest::Subscription { name, request });
     let mut client = ask_to_produce(&mut world, &topic);
     expect_sent_away(&mut world, &mut client, Producer, 1);
-    // Sent away, it would publish to its own cluster.
+    // A replicator is not redirected, because it would then publish to its own cluster.
     client.say(
         &mut world,
         &say::producer(&topic, 2, 91, Some("pulsar.repl.b-->a")),

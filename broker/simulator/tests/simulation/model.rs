@@ -1,22 +1,22 @@
-//! What the simulated clients know, and therefore what the broker may do.
+//! A model of what the simulated clients know, which determines what the broker is allowed to do.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Ledger and entry.
+/// A message position: ledger id and entry id.
 pub type At = (u64, u64);
 
 /// One SEND.
 #[derive(Debug, Clone)]
 pub struct Sent {
     pub topic: usize,
-    /// Which opened producer it came from.
+    /// Identifies the opened producer that sent the message.
     pub stream: u64,
     pub batch: Option<i32>,
     /// The earliest time of delivery, where messages are delayed; 0 = at once.
     pub due: u64,
     /// Its receipt has arrived: the message must never be lost.
     pub receipt: bool,
-    /// Refused: it must never be seen.
+    /// Whether the SEND was rejected, so that the message must never be delivered.
     pub refused: bool,
     pub at: Option<At>,
 }
@@ -87,10 +87,11 @@ pub fn key_of(number: u64) -> String {
     format!("key-{}", number % KEYS)
 }
 
-/// What the clients of a Key_Shared subscription can know of its keys.
+/// The clients' model of the keys of a Key_Shared subscription.
 #[derive(Debug, Default)]
 pub struct Keys {
-    /// Keys wait for their holders.
+    /// Whether a key is withheld from a new consumer until its previous consumer has acknowledged
+    /// its messages.
     pub ordered: bool,
     /// The consumer that holds each message: received, and neither acknowledged nor negatively acknowledged.
     in_hand: BTreeMap<At, (u64, String)>,
@@ -106,7 +107,8 @@ impl Keys {
         }
     }
 
-    /// `first` = the message is delivered for the first time, and in the order of its key.
+    /// Checks and records a delivery. `first` means that the message is delivered for the first
+    /// time, and so must be in key order.
     fn delivery(&mut self, number: u64, at: At, consumer: u64, first: bool, name: &str) {
         let key = key_of(number);
         if self.ordered {
@@ -130,7 +132,7 @@ impl Keys {
         self.in_hand.insert(at, (consumer, key));
     }
 
-    /// May a message have to wait until others of its key are acknowledged?
+    /// Returns whether a message may have to wait until other messages of its key are acknowledged.
     pub fn may_drain(&self, number: u64) -> bool {
         let key = key_of(number);
         self.ordered && self.in_hand.values().any(|(_, of)| *of == key)
@@ -142,50 +144,56 @@ impl Keys {
     }
 }
 
-/// A subscription as far as its clients can know.
+/// The clients' model of a subscription.
 #[derive(Debug, Default)]
 pub struct Sub {
     pub topic: usize,
     pub name: String,
     pub shared: bool,
-    /// It is Key_Shared, and `shared` too.
+    /// Set if the subscription is Key_Shared; `shared` is then true too.
     pub keys: Option<Keys>,
-    /// Several consumers of which one is active: the next one receives again what the previous one held.
+    /// Whether the subscription is Failover, where the next active consumer receives the previous
+    /// one's unacknowledged messages again.
     pub failover: bool,
-    /// Failover: certainly acknowledged when the world was idle. Later acknowledgments may cross deliveries to another
-    /// consumer.
+    /// For Failover: the entries known to be acknowledged when the simulation was last idle. Later
+    /// acknowledgments may race with deliveries to another consumer.
     pub rested: BTreeSet<At>,
     pub rested_upto: Option<At>,
-    /// Acknowledged for certain: an AckResponse came, and no SEEK since.
+    /// The entries known to be acknowledged: an ACK_RESPONSE arrived, and no SEEK was sent since.
     pub acked: BTreeSet<At>,
-    /// Acknowledged for certain up to here.
+    /// The position up to which all entries are known to be acknowledged.
     pub acked_upto: Option<At>,
-    /// Open messages of batches, as far as that is certain.
+    /// The unacknowledged messages of partly acknowledged batches, as far as they are known.
     pub open: BTreeMap<At, u64>,
-    /// The holder of each entry that was delivered and has no reason yet to be redelivered.
+    /// The consumer that holds each entry that was delivered and has no reason yet to be
+    /// redelivered.
     pub held: BTreeMap<At, u64>,
-    /// Delivered at least once, to any consumer.
+    /// The messages that were delivered at least once, to any consumer.
     pub delivered: BTreeSet<u64>,
-    /// Named as a whole in an ACK that was sent, whatever became of it; and up to where cumulatively.
+    /// The entries that any sent ACK covered in full, whatever its outcome, and (`ever_acked_upto`)
+    /// the highest cumulative ACK sent.
     pub ever_acked: BTreeSet<At>,
     pub ever_acked_upto: Option<At>,
-    /// A SEEK was sent: deliveries that cross it make the holders of entries unknown until the next start.
+    /// Whether a SEEK was sent. Deliveries that race with it make the entries' holders unknown
+    /// until the next restart.
     pub holders_unknown: bool,
-    /// Rises with each SEEK sent.
+    /// The number of SEEKs sent.
     pub seeks: u64,
-    /// SEEKs that may still take effect.
+    /// The number of SEEKs that may still take effect.
     pub seeks_open: u32,
     /// Until the world is next idle, any message may be delivered twice.
     pub loose: bool,
-    /// Consumers up to this key may still get what was sent to them before a SEEK.
+    /// Consumers with a key up to this one may still receive messages that were sent to them before
+    /// a SEEK.
     pub sought_key: u64,
-    /// A SEEK may have skipped the positions and the numbers below these.
+    /// A SEEK may have skipped the positions below `skipped` and the message numbers below
+    /// `skipped_numbers`.
     pub skipped: At,
     pub skipped_numbers: u64,
 }
 
 impl Sub {
-    /// An entry arrives at `consumer`.
+    /// Checks and records the delivery of an entry to `consumer`.
     pub fn delivery(&mut self, number: u64, at: At, consumer: u64, open: u64, delayed: bool) {
         if self.loose && consumer <= self.sought_key {
             // In flight since before the SEEK: another consumer may have acknowledged the entry meanwhile.
@@ -249,7 +257,7 @@ impl Sub {
         }
     }
 
-    /// A SEEK to `to` was sent; `None` = by time.
+    /// Records that a SEEK to position `to` was sent; `None` is a seek by time.
     pub fn seek(&mut self, to: Option<At>, published: u64, newest_key: u64) {
         self.sought_key = newest_key;
         self.holders_unknown = true;
@@ -282,7 +290,7 @@ impl Sub {
         }
     }
 
-    /// Nothing is in flight.
+    /// Updates the model when the simulation is idle and nothing is in flight.
     pub fn at_rest(&mut self) {
         if self.failover {
             self.rested.clone_from(&self.acked);

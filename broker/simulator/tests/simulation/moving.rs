@@ -22,7 +22,7 @@ use vela_simulator::{Fault, Incoming, World};
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 enum State {
     Closed,
-    /// With the id of the request.
+    /// The open request with this id is pending.
     Opening(u64),
     Open,
 }
@@ -34,7 +34,8 @@ struct App {
     producer: State,
     consumer: State,
     shared: bool,
-    /// Messages are numbered from 0. These many have a receipt, were sent on this producer, and exist.
+    /// Messages are numbered from 0. These counters say how many have a receipt, were sent on the
+    /// current producer, and were created.
     receipted: u64,
     sent: u64,
     created: u64,
@@ -62,7 +63,8 @@ impl App {
         self.acking.clear();
     }
 
-    /// Opens what is closed, sends what is due, and acknowledges `acks` messages.
+    /// Reopens a closed producer or consumer, sends the pending messages, and acknowledges `acks`
+    /// messages.
     fn act(&mut self, world: &mut World, acks: usize) {
         if self.producer == State::Closed {
             let request = self.client.request();
@@ -157,7 +159,7 @@ struct Run {
     world: World,
     rng: Rng,
     apps: Vec<App>,
-    /// Disks fill up and the machine crashes.
+    /// Whether this run also fills disks and crashes the machine.
     faulty: bool,
     lister: Client,
     lists: u64,
@@ -186,7 +188,7 @@ impl Run {
         for index in 0..rng.range(2, 5) {
             let topic = format!("persistent://public/default/t{index}-{seed}");
             let mut client = Client::connect(&mut world, 0);
-            // The subscription that the end reads keeps every message.
+            // This subscription retains every message for the final check.
             client.subscribe(&mut world, &topic, "all", false, 2);
             let mut app = App {
                 topic,
@@ -243,7 +245,7 @@ impl Run {
             }
             (815..=834, _) => world.advance(rng.range(1, 300)),
             (835..=844, _) => {
-                // To any core, whichever has the topic.
+                // Send the request to a random core, regardless of which core has the topic.
                 let name = TopicName::parse(&self.apps[app].topic).unwrap();
                 let request = if rng.one_in(3) {
                     TopicRequest::Compact

@@ -1,4 +1,5 @@
-//! A name is of one kind, however creations race; and requests that come late change nothing.
+//! A topic name belongs to only one kind of topic (plain, partitioned or scalable), however
+//! creations race, and delayed requests change nothing.
 
 use std::sync::mpsc::Receiver;
 
@@ -78,14 +79,14 @@ fn settled(world: &mut World, request: Request) -> Receiver<Answer> {
     answer
 }
 
-/// The same while the metadata store answers nothing.
+/// Sends a request and runs the simulation while the metadata store does not respond.
 fn stalled(world: &mut World, request: Request) -> Receiver<Answer> {
     let answer = world.request(0, request);
     world.run_except(|step| *step == Step::Metadata);
     answer
 }
 
-/// The kinds that the name [`T`] has.
+/// Returns the kinds of topic that exist under the name [`T`].
 fn kinds(world: &mut World) -> Vec<&'static str> {
     let answer = world.ask(T, TopicRequest::Clients).unwrap();
     let has = |key: String| world.metadata(&key).is_some();
@@ -97,7 +98,7 @@ fn kinds(world: &mut World) -> Vec<&'static str> {
     all.into_iter().flatten().collect()
 }
 
-/// Lookups in it create three partitions.
+/// Creates a world in which a lookup auto-creates a topic with three partitions.
 fn partitioning_world() -> World {
     let mut world = World::new(WorldConfig::sized(3, 4));
     for core in 0..3 {
@@ -233,7 +234,7 @@ fn a_write_that_was_not_made_frees_the_name_at_once() {
     }
 }
 
-/// A definition of [`T`] has been written with an unknown outcome.
+/// Creates a world in which the metadata write that makes [`T`] partitioned has an unknown outcome.
 fn doubting_world() -> World {
     let mut world = World::default();
     let answer = stalled(&mut world, partitioned(T));
@@ -359,7 +360,7 @@ fn a_fenced_request_is_carried_out_only_while_its_intent_exists() {
         settled(&mut world, fenced(plain(T))),
         Answer::Created { .. }
     );
-    // The intent ends while the request waits for its shard.
+    // The admin operation's stored intent is deleted while its request waits for the shard.
     let (core, shard) = world.home(T);
     world.move_shard(shard, 1 - core).unwrap();
     let late = world.request(core, fenced(about(T, DELETE)));

@@ -369,7 +369,8 @@ fn what_does_not_exist_for_them() {
     compacted.read_compacted = Some(true);
     client.send_subscribe(&mut world, compacted);
     client.expect_error(&mut world, request, ServerError::NotAllowedError);
-    // The same sequence id again is another message; a reader and a consumer share a name.
+    // A repeated sequence id is treated as a new message, and a reader and a consumer can share a
+    // subscription name.
     let mut reader = say::subscribe(&topic, "s", true, 7, client.request());
     reader.durable = Some(false);
     client.subscribe_with(&mut world, reader);

@@ -49,12 +49,12 @@ struct Run {
     world: World,
     rng: Rng,
     topics: Vec<String>,
-    /// Topic and type.
+    /// The topic and subscription type of each subscription.
     subs: Vec<(usize, SubType)>,
     actors: Vec<Actor>,
     next_id: u64,
     next_number: u64,
-    /// Messages in each entry, by number.
+    /// The number of messages in each entry, by entry number.
     counts: BTreeMap<u64, u64>,
     /// All deliveries: subscription and number.
     seen: BTreeSet<(usize, u64)>,
@@ -302,7 +302,7 @@ impl Run {
                     self.done.receipts += 1;
                 }
                 Type::Error => {
-                    // The consumer or producer was refused: an exclusive one is there.
+                    // The consumer or producer was rejected because an exclusive one is connected.
                     let id = incoming.command.error.unwrap().request_id;
                     self.actors[actor].consumers.remove(&id);
                     self.actors[actor].producers.remove(&id);
@@ -418,7 +418,7 @@ fn run(seed: u64) -> Outcome {
     run.finish()
 }
 
-/// Which seeds: [`seeds`].
+/// See [`seeds`] for the choice of seeds.
 #[test]
 fn seeds_without_a_log() {
     let seeds = seeds(60);

@@ -1,4 +1,5 @@
-//! What a shard tells a log that has a bucket: which files can leave the disk, and which should.
+//! Tests which files a shard reports to its log as eligible for offloading to the bucket, and which
+//! as due.
 
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{Answer, OffloadStatus, TopicRequest};
@@ -18,7 +19,8 @@ fn report(world: &mut World, state: OffloadState) {
     wait(world, 100);
 }
 
-/// Topic 0 has three closed ledgers of 20 messages, each sorted by itself, and an open one.
+/// Creates topic 0 with three closed ledgers of 20 messages, each sorted separately, and an open
+/// ledger.
 fn ledgers() -> (World, Client) {
     let mut config = config();
     config.settings.managed_ledger_max_entries_per_ledger = 20;

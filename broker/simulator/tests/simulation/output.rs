@@ -7,7 +7,7 @@ use vela_engine::admin::diagnosis::{Cause, Filter};
 use vela_simulator::client::Client;
 use vela_simulator::{Step, World, WorldConfig};
 
-/// Its pool of output has 4 MiB, and that of reads 512 KiB.
+/// The broker's memory limit, which gives an output pool of 4 MiB and a read pool of 512 KiB.
 const LIMIT: u64 = 16 << 20;
 const LARGE: usize = 400_000;
 
@@ -91,7 +91,7 @@ fn a_small_message_passes_connections_that_do_not_read() {
     }
 }
 
-/// So many connections that have each asked for one entry of the backlog.
+/// Opens `count` connections that have each requested one backlog entry and read nothing.
 fn crowd(world: &mut World, count: u64) -> Vec<Client> {
     let clients = Vec::from_iter((0..count).map(|id| stalled(world, id..id + 1)));
     world.run_until_idle();
@@ -202,7 +202,7 @@ fn shards_take_turns_with_large_reads() {
     let mut client = stalled(&mut world, 0..16);
     world.conns[client.peer.0].stuck = false;
     run_without_reads(&mut world);
-    // The first block of a shard is taken for a full one.
+    // The first block read of a shard is assumed to have the maximum block size.
     assert_eq!(world.steps().len(), 2);
     assert_eq!(client.messages(&mut world).len(), 16);
 }

@@ -63,7 +63,7 @@ fn with_half_a_batch(library: &str, queue: u32) -> (World, Client, Got) {
     (world, client, batch)
 }
 
-/// Each library with the permits that it returns for half of a batch of 60.
+/// Each client library, with the permits that it returns after receiving half of a batch of 60.
 const RETURNED_PERMITS: [(&str, u32); 4] = [
     ("Pulsar-CPP-v4.2.0", 60),
     ("Pulsar Go v0.19.0", 60),
@@ -71,7 +71,8 @@ const RETURNED_PERMITS: [(&str, u32); 4] = [
     ("unknown", 30),
 ];
 
-/// The queue has a fixed size, or doubles in each round as an auto-scaled one does.
+/// Tests a receiver queue of fixed size, and one that doubles in each round as an auto-scaled queue
+/// does.
 #[test]
 fn after_partial_batches_the_balance_equals_the_receiver_queue() {
     for (library, returned) in RETURNED_PERMITS {
@@ -130,7 +131,7 @@ fn a_nack_unblocks() {
 #[test]
 fn the_brokers_limit_stops_those_that_hold_much() {
     let mut config = WorldConfig::default();
-    // Two cores: 50 each.
+    // With two cores, each gets a limit of 50.
     config.settings.max_unacked_messages_per_broker = 100;
     config
         .settings
@@ -148,7 +149,7 @@ fn the_brokers_limit_stops_those_that_hold_much() {
     assert_eq!(client.receive(&mut world, 8, 5).len(), 5);
     let much = client.receive(&mut world, 7, 1000);
     assert_eq!(much.len(), 45, "exactly up to the limit");
-    // The share is 10: a subscription that holds less continues up to it.
+    // A subscription's share of the limit is 10, so one that holds less continues up to that.
     assert_eq!(
         client.receive(&mut world, 8, 1000).len(),
         6,

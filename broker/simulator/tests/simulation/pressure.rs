@@ -123,7 +123,7 @@ fn a_flood_waits_for_its_own_receipts_when_others_publish() {
         quiet.producer(&mut world, TOPIC, 1);
         let mut noisy = Client::connect(&mut world, 0);
         noisy.producer(&mut world, TOPIC, 1);
-        // A single publisher has no share to keep to.
+        // A single publisher is not limited to a fair share.
         let large = "x".repeat(1 << 20);
         for sequence in 0..8 {
             noisy.send(&mut world, 1, sequence, &large);

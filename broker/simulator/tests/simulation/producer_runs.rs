@@ -16,14 +16,15 @@ use vela_simulator::client::{Got, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::{Incoming, Peer, World, WorldConfig};
 
-/// What a client numbers, and which of the numbers its SENDs name.
+/// Whether a client assigns sequence ids to messages or to SENDs, and which ids it puts in a SEND.
 #[derive(Copy, Clone, Eq, PartialEq)]
 enum Numbering {
-    /// Its messages; SENDs name the first and the last, as Java's do.
+    /// Messages are numbered, and a SEND carries the first and last id, as in the Java client.
     Both,
-    /// Its messages; SENDs name the first, as those of C++, Python, Node and Go do.
+    /// Messages are numbered, and a SEND carries the first id, as in the C++, Python, Node and Go
+    /// clients.
     First,
-    /// Its SENDs, as Rust's does; the messages in a batch have no ids.
+    /// SENDs are numbered, as in the Rust client; the messages in a batch have no ids.
     Sends,
 }
 
@@ -42,12 +43,12 @@ struct Named {
     numbering: Numbering,
     /// SENDs so far, not counting resends.
     sends: u64,
-    /// Its peer, and whether its PRODUCER was answered.
+    /// The producer's connection, and whether its PRODUCER was answered.
     conn: Option<(Peer, bool)>,
     next: u64,
-    /// Sent and not answered, lowest first.
+    /// The unanswered SENDs, lowest sequence id first.
     open: VecDeque<Sent>,
-    /// Of `open`, how many were sent on this connection.
+    /// The number of SENDs in `open` that were sent on the current connection.
     sent: usize,
     /// Highest number of a message that was answered with a receipt, and highest sequence id.
     receipted: Option<u64>,
@@ -57,7 +58,7 @@ struct Named {
 }
 
 impl Named {
-    /// The next messages, as one SEND.
+    /// Queues the next `messages` messages as one SEND.
     fn push(&mut self, messages: u64) {
         let lowest = self.next;
         self.next += messages;
@@ -86,11 +87,11 @@ impl Named {
     }
 }
 
-/// A producer that wants a topic for itself.
+/// A producer that requests exclusive access to a topic.
 struct Owner {
     conn: Option<Peer>,
     mode: i32,
-    /// Its epoch, once it is the owner.
+    /// The producer's topic epoch, once it has exclusive access.
     epoch: Option<u64>,
     sent: u64,
 }
@@ -98,7 +99,7 @@ struct Owner {
 struct Run {
     world: World,
     rng: Rng,
-    /// Topics 0 and 1 are of named producers, 2 of owners.
+    /// Topics 0 and 1 are used by the named producers, and topic 2 by the exclusive producers.
     topics: Vec<String>,
     named: Vec<Named>,
     owners: Vec<Owner>,
@@ -188,7 +189,7 @@ impl Run {
             ended: None,
             done: Done::default(),
         };
-        // A subscription each, so that nothing is trimmed.
+        // Give each topic a subscription, so that nothing is trimmed.
         let peer = run.connect();
         for (id, topic) in (0..).zip(run.topics.clone()) {
             let subscribe = say::subscribe(&topic, "keeper", false, id, 100 + id);
@@ -287,7 +288,7 @@ impl Run {
             }
             return;
         };
-        // Mostly it waits for the answer, as clients do.
+        // Usually wait for the response to PRODUCER, as real clients do.
         if !answered && !self.rng.one_in(20) {
             return;
         }
@@ -321,7 +322,8 @@ impl Run {
         self.world.feed(peer, &bytes);
     }
 
-    /// An owner acts: it requests the topic, sends a message that contains its epoch, or disconnects.
+    /// Performs one action of an exclusive producer: requesting the topic, sending a message that
+    /// contains its epoch, or disconnecting.
     fn own(&mut self) {
         let index = self.rng.below(self.owners.len() as u64) as usize;
         let Some(peer) = self.owners[index].conn else {
@@ -446,7 +448,7 @@ impl Run {
                 owner.epoch = Some(epoch);
                 let granted = *self.epochs.entry(epoch).or_insert(index);
                 assert_eq!(granted, index, "epoch {epoch} is granted twice");
-                // Not a message: a count above 0 lets the owner send.
+                // No message was sent; a count above 0 just allows the producer to start sending.
                 owner.sent = 1;
                 self.done.epochs += 1;
             }
@@ -494,7 +496,7 @@ impl Run {
             for message in stored.iter().flat_map(messages) {
                 let number = u64::from_le_bytes(message[..8].try_into().unwrap());
                 let name = String::from_utf8_lossy(&message[8..15]).into_owned();
-                // Each once, in order, and none is missing.
+                // Each message must be stored exactly once and in order.
                 let expected = next.insert(name.clone(), number + 1).unwrap_or(0);
                 assert_eq!(number, expected, "{name} in {}", self.topics[topic]);
             }
@@ -551,7 +553,7 @@ fn run(seed: u64) -> Done {
     run.done
 }
 
-/// Which seeds: [`seeds`].
+/// See [`seeds`] for the choice of seeds.
 #[test]
 fn nothing_is_stored_twice_and_nobody_writes_after_its_epoch() {
     let seeds = seeds(60);

@@ -29,7 +29,7 @@ fn receipts_come_in_order_and_messages_arrive() {
     }
 }
 
-/// Everything in one write, before anything was answered.
+/// PRODUCER and its SENDs arrive in one write, before any response was sent.
 #[test]
 fn sends_right_behind_their_producer_are_stored() {
     for (home, core) in [(0, 0), (1, 0)] {
@@ -136,7 +136,7 @@ fn pending_requests_hold_frames_at_the_limit_and_let_go_at_half() {
         (counts.holds(reason), counts.releases(reason))
     };
     assert_eq!(held(&world), (1, 0));
-    // A held connection's deliveries, acks and pings wait too; its receipts do not.
+    // A paused connection's deliveries, acks and pings wait too, but its receipts do not.
     world.disk_paused = false;
     let mut receipts = 0;
     while !world.wants_frames(client.peer) {
@@ -297,7 +297,8 @@ fn a_name_is_taken_over_from_a_dead_holder_only() {
     newcomer.expect_silence(&mut world);
     holder.say(&mut world, &say::pong());
     newcomer.expect_error(&mut world, 11, ServerError::ProducerBusy);
-    // Again, followed by a SEND, and the holder stays silent.
+    // Request the name again, followed by a SEND; this time the current holder does not answer the
+    // PING.
     newcomer.say(&mut world, &say::producer(&topic, 1, 12, Some("me")));
     newcomer.send(&mut world, 1, 0, "a");
     holder.expect(&mut world, Type::Ping);
@@ -326,7 +327,8 @@ fn silence_ends_a_connection_after_two_intervals() {
     assert_eq!(world.totals().connections, 0);
 }
 
-/// Frames cut at every byte are the same frames, and what is received is freed.
+/// Splitting the byte stream at any point yields the same frames, and all receive buffers are
+/// freed.
 #[test]
 fn any_cut_of_the_stream_gives_the_same_frames() {
     let (mut world, _, mut client) = World::default().with_producer(1);
@@ -408,7 +410,8 @@ fn a_broken_disk_refuses_the_sends_of_a_producer_before_the_producer() {
     assert!(world.is_open(client.peer));
 }
 
-/// The bytes of unanswered SENDs hold every connection of the core, including new ones, until they fall to half.
+/// Too many bytes of unanswered SENDs pause every connection of the core, including new ones, until
+/// they fall to half the limit.
 #[test]
 fn publish_bytes_hold_a_core_and_release_it() {
     let mut config = WorldConfig::sized(1, 1);
@@ -422,7 +425,7 @@ fn publish_bytes_hold_a_core_and_release_it() {
         first.send(&mut world, 1, n, &text);
         world.run_until_idle();
     }
-    // A newcomer gets its CONNECTED, and waits then.
+    // A new connection gets its CONNECTED response and is then paused.
     let third = Client::connect(&mut world, 0).peer;
     for peer in [first.peer, second.peer, third] {
         assert!(

@@ -120,7 +120,7 @@ fn files(world: &World) -> Vec<FileId> {
     world.wal(0).files().iter().map(|(file, _)| *file).collect()
 }
 
-/// Runs until a merge has begun to write. Returns its first file.
+/// Runs until a merge has started writing, and returns the merge's first output file.
 fn begin_purge(world: &mut World) -> FileId {
     loop {
         let (before, merges) = (
@@ -184,7 +184,7 @@ fn a_retention_keeps_acknowledged_entries_only_for_its_time() {
     wait(&mut world, 20 * MINUTE);
     assert_eq!(read_all(&mut world, &topic(0)).len() as u64, MESSAGES);
     wait(&mut world, 20 * MINUTE);
-    // A shard that writes nothing does not look for room.
+    // Publish once more, because a shard without writes does not try to free disk space.
     client.send(&mut world, 1, MESSAGES, &MESSAGES.to_string());
     wait(&mut world, 5 * MINUTE);
     let left = numbers(&read_all(&mut world, &topic(0)));
@@ -202,7 +202,7 @@ fn a_compacted_topic_is_not_purged() {
         let _answer = world.request_topic(&topic(0), TopicRequest::Compact);
         world.run_except(|it| matches!(it, Step::Merge(_)));
         wait(&mut world, 30 * MINUTE);
-        // Its cursor has passed everything, so that is not what keeps the entries.
+        // The compaction cursor has passed everything, so it is not what retains the entries.
         assert_eq!(
             world.stats(&topic(0)).subscriptions["__compaction"].backlog,
             0

@@ -20,7 +20,7 @@ const EVICT: &str = "consumer_backlog_eviction";
 const HELD: Option<ServerError> = Some(ServerError::ProducerBlockedQuotaExceededError);
 const FAILED: Option<ServerError> = Some(ServerError::ProducerBlockedQuotaExceededException);
 
-/// A namespace's document with one quota.
+/// Builds a namespace policy document with one backlog quota.
 pub fn quota(kind: QuotaKind, limit: i64, policy: &str) -> String {
     let quota = format!(r#"{{"limitSize":{limit},"limitTime":{limit},"policy":"{policy}"}}"#);
     format!(r#"{{"backlog_quota_map":{{"{}":{quota}}}}}"#, kind.name())
@@ -31,7 +31,7 @@ struct Scene {
     world: World,
     topic: String,
     client: Client,
-    /// Ledger, entry and time of what was published.
+    /// The ledger id, entry id and publish time of each published entry.
     sent: Vec<(u64, u64, u64)>,
 }
 
@@ -73,7 +73,7 @@ impl Scene {
         let answer = self.client.next(&mut self.world).command;
         assert_ne!(answer.error.is_some(), answer.producer_success.is_some());
         match answer.error.map(|error| error.error.try_into().unwrap()) {
-            // The backlog is being measured.
+            // Retry, because the backlog's size is still being measured.
             Some(ServerError::ServiceNotReady) => self.open(),
             error => error,
         }
@@ -175,7 +175,7 @@ fn a_suspended_quota_waits_for_one_whole_grace_period_and_never_again() {
     assert_eq!(scene.open(), HELD);
 }
 
-/// A scene, and what must be true of it.
+/// A test scenario together with a model of its expected state.
 struct Model {
     scene: Scene,
     kind: QuotaKind,
@@ -184,7 +184,7 @@ struct Model {
     entry_bytes: u64,
     unacked: [BTreeSet<usize>; 2],
     connected: bool,
-    /// Entries evicted, producers closed, producers refused.
+    /// The numbers of evicted entries, closed producers and rejected producers.
     seen: [usize; 3],
 }
 
@@ -243,7 +243,7 @@ impl Model {
                 let sub = rng.below(2);
                 for _ in 0..rng.range(1, 8) {
                     let left = &mut self.unacked[sub as usize];
-                    // Some leave holes.
+                    // Some acknowledgments are out of order and leave holes.
                     let next = if rng.one_in(4) {
                         left.pop_last()
                     } else {
@@ -280,7 +280,7 @@ fn quotas_do_exactly_what_a_model_says() {
             false => (QuotaKind::Age, rng.range(1, 4)),
         };
         if kind == QuotaKind::Size && seed % 2 == 1 {
-            // Nearly all entries are sorted.
+            // Use a tiny in-memory index, so that nearly all entries are moved to sorted tables.
             scene.world.config.shard.extents = 4;
             scene.crash();
         }

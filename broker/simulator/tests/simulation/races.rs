@@ -47,7 +47,7 @@ fn the_ack_set_of_a_seek_is_about_its_own_entry_only() {
     let got = client.messages(&mut world);
     assert_eq!((got.len(), got[0].permits), (1, Some(10)), "{got:?}");
     assert!(got[0].ack_set.is_empty());
-    // Beyond the end, while the next entry is on its way to the disk.
+    // Seek beyond the end of the topic while the next entry is still being written.
     world.disk_paused = true;
     client.send_batch(&mut world, 1, 1, 10, "b");
     world.run_until_idle();
@@ -70,7 +70,7 @@ fn the_ack_set_of_a_seek_is_about_its_own_entry_only() {
     assert_eq!((got.len(), got[0].permits), (1, Some(1)), "{got:?}");
 }
 
-/// Consumer 8: a Shared reader from the beginning.
+/// Subscribes consumer 8 as a Shared reader from the earliest message.
 fn read_all(world: &mut World, client: &mut Client, topic: &str) {
     let mut reads = say::subscribe(topic, "reads", true, 8, 8);
     reads.durable = Some(false);
@@ -136,7 +136,8 @@ fn a_seek_whose_subscription_is_deleted_is_answered() {
     assert!(text.contains("deleted"), "{text}");
 }
 
-/// So is the SUBSCRIBE of a reader with a rollback duration.
+/// The SUBSCRIBE of a reader with a rollback duration is answered if its subscription is deleted
+/// during the search.
 #[test]
 fn a_reader_whose_subscription_is_deleted_while_it_starts_is_answered() {
     let (mut world, topic, mut client) = old_messages("keeps");
@@ -250,8 +251,8 @@ fn acknowledgments_are_stored_where_messages_are_small() {
     assert_eq!(client.messages(&mut world).len(), 0);
 }
 
-/// SENDs that cross the broker's CLOSE_PRODUCER are dropped without an answer. They count no longer, neither for their
-/// connection nor for the core.
+/// SENDs that race with the broker's CLOSE_PRODUCER are dropped without a response, and no longer
+/// count against the limits of their connection or of the core.
 #[test]
 fn sends_that_meet_no_producer_any_more_wait_for_nothing() {
     for core in [0, 1] {
@@ -306,7 +307,8 @@ fn unload_before(world: &mut World, topic: &str, peer: vela_simulator::Peer) -> 
     answer.try_recv().ok()
 }
 
-/// SENDs that directly follow a refused PRODUCER end their own connection and hold no other.
+/// SENDs that directly follow a rejected PRODUCER close their own connection and do not block any
+/// other.
 #[test]
 fn sends_behind_a_producer_that_is_refused_hold_nobody() {
     for core in [0, 1] {
@@ -328,7 +330,8 @@ fn sends_behind_a_producer_that_is_refused_hold_nobody() {
     }
 }
 
-/// Where a log has failed for good, acknowledgments are not kept for it, and do not end up holding their connection.
+/// After a log has failed permanently, acknowledgments are not queued for it, so they do not end up
+/// pausing their connection.
 #[test]
 fn acknowledgments_for_a_log_that_failed_hold_nobody() {
     let mut config = WorldConfig::default();

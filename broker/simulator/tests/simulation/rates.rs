@@ -1,5 +1,5 @@
-//! Publish rates on a virtual clock: what was read is charged in full, debt holds later reads, every hold has its own
-//! release.
+//! Publish rates on a virtual clock: everything read is charged in full, a limiter in debt pauses
+//! later reads, and every pause is matched by a resume.
 
 use vela_engine::CoreEngine as _;
 use vela_limiter::{HoldCounts, Reason};
@@ -64,7 +64,8 @@ fn a_topic_rate_lets_a_burst_through_and_then_its_rate() {
             "{sum} after {second} s, not {right}"
         );
     }
-    // The connection was released for each later message, or for a few at a time, and is held again.
+    // The connection was resumed for each later message, or for a few at a time, and is now paused
+    // again.
     let counts = counts(&world, 0);
     let (holds, releases) = (
         counts.holds(Reason::TopicRate),
@@ -75,7 +76,7 @@ fn a_topic_rate_lets_a_burst_through_and_then_its_rate() {
     assert_eq!((counts.paused, counts.resumed), (holds, releases));
     let hits = (0..2).map(|core| world.engine(core).stats().counters.topic_rate_holds);
     assert_eq!(hits.sum::<u64>(), holds);
-    // A hold that ends with the connection counts as released.
+    // A pause that ends because the connection closes counts as resumed.
     world.cut(client.peer);
     world.run_until_idle();
     let counts = self::counts(&world, 0);
@@ -139,8 +140,8 @@ fn ping_flow_and_ack_pass_publishes_that_a_rate_holds() {
     );
 }
 
-/// When only a rate still holds a connection, the session must wake the socket, or a PING would wait as long as the
-/// rate.
+/// When a rate limit is the only remaining reason to pause a connection, the session must resume
+/// reading ahead, or a PING would wait as long as the rate limit.
 #[test]
 fn a_hold_that_shrinks_to_a_rate_is_read_ahead_at_once() {
     let mut world = world(|config| {
@@ -212,7 +213,8 @@ fn several_publishes_over_the_rate_are_all_charged_and_leave_one_release() {
     world.feed(client.peer, &both);
     assert_eq!(receipts(&mut world, &mut client), 2);
     assert_eq!(held(&world, 0, Reason::TopicRate), 1);
-    // 40 charged against 10: 30 in debt, so 3 seconds and a token.
+    // 40 messages against a limit of 10 per second leave a debt of 30, so the pause lasts 3 seconds
+    // plus one token.
     let mut waited = 0;
     while held(&world, 0, Reason::TopicRate) == 1 {
         world.elapse(1);
@@ -220,7 +222,8 @@ fn several_publishes_over_the_rate_are_all_charged_and_leave_one_release() {
         assert!(waited < 10_000);
     }
     assert!((3000..=3200).contains(&waited), "held for {waited} ms");
-    // A new burst at once holds again, and nothing of the old one releases it early.
+    // An immediate new burst pauses the connection again, and no timer from the first burst resumes
+    // it early.
     client.send_batch(&mut world, 1, 40, 20, "c");
     assert_eq!(receipts(&mut world, &mut client), 1);
     assert_eq!(held(&world, 0, Reason::TopicRate), 1);
@@ -307,6 +310,6 @@ fn large_batches_of_five_producers_are_all_charged_and_all_delivered_once() {
         assert!(ms < 60_000, "{messages} of 3,005 after a minute");
     }
     assert_eq!(messages, 3005);
-    // 3,005 less a bucket of 500 at 500 per second.
+    // 3,005 messages, less the initial bucket of 500, take at least 5 s at 500 per second.
     assert!(ms >= 5000, "{ms} ms: a burst was not charged");
 }

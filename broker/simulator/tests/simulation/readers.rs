@@ -47,7 +47,7 @@ fn seeks_by_id_and_by_time() {
     assert_eq!(go(&say::seek_time(7, 102, times[1] + 1), 102), ["c", "d"]);
     assert!(go(&say::seek_time(7, 103, times[3] + 1), 103).is_empty());
     assert_eq!(go(&say::seek_time(7, 104, 0), 104).len(), 4);
-    // Java's earliest and latest.
+    // Seek to the Java client's `MessageId.earliest` and `MessageId.latest`.
     assert_eq!(
         go(&say::seek_id(7, 105, say::id(u64::MAX, u64::MAX)), 105).len(),
         4

@@ -1,4 +1,4 @@
-//! Geo-replication among whole brokers with their pumps.
+//! Geo-replication among whole brokers with their real replication senders (pumps).
 
 mod acknowledgments;
 mod backlogs;
@@ -20,7 +20,7 @@ const TOPICS: [&str; 2] = [
     "persistent://public/default/events",
 ];
 const TOPIC: &str = TOPICS[0];
-/// Longer than every pause and time-out of a pump, milliseconds.
+/// A duration longer than every backoff and timeout of the replication sender, in milliseconds.
 const PATIENCE: u64 = 180_000;
 
 /// Each topic has a subscription in each region, which keeps all messages.
@@ -129,7 +129,7 @@ fn many_topics_share_a_connection_and_write_nothing_while_idle() {
     assert_eq!(written(regions), before);
 }
 
-/// Sets the list of the first region.
+/// Sets the replication clusters of the namespace in the first region.
 fn list(regions: &mut Regions, clusters: &[&str]) {
     let policies = json!({ "replication_clusters": clusters, "confirmed_clusters": clusters });
     regions

@@ -52,7 +52,7 @@ fn consume(world: &mut World, topic: &str, permits: u32) -> (Client, Vec<Got>) {
 struct Scene {
     world: World,
     topic: String,
-    /// Entries that [`Scene::written`] has read.
+    /// The number of entries that [`Scene::written`] has already read.
     seen: u64,
 }
 
@@ -118,7 +118,8 @@ impl Scene {
         consume(&mut self.world, &self.topic, permits)
     }
 
-    /// The markers of one type that `a` has written since the last call, after one more period.
+    /// Advances time by one timer period, and returns the markers of type `kind` that cluster `a`
+    /// has written since the last call.
     fn written<T: Message + Default>(&mut self, kind: i32) -> Vec<T> {
         self.world.elapse(1000);
         let (mut found, entries) = (Vec::new(), self.world.internal_stats(&self.topic).entries);

@@ -1,4 +1,5 @@
-//! The source side of geo-replication, with a scripted client in the role of the pump.
+//! The source side of geo-replication, with a scripted client in the role of the replication sender
+//! (pump).
 
 mod lists;
 mod reading;
@@ -19,7 +20,7 @@ use vela_simulator::{World, WorldConfig};
 const TOPIC: &str = "persistent://public/default/t";
 /// More permits than any test uses.
 const PLENTY: u32 = 1 << 30;
-/// After this time a replicator has asked for a reader again, milliseconds.
+/// The interval at which a replicator repeats its request for a reader, in milliseconds.
 const REPEAT_MS: u64 = 5000;
 
 /// Cluster `a`, with one shard on the first of two cores.
@@ -34,7 +35,8 @@ fn config() -> WorldConfig {
     config
 }
 
-/// A namespace's document with a confirmed list beside other policies.
+/// Builds a namespace policy document with the given confirmed replication clusters and other
+/// `policies`.
 fn listing(clusters: &[&str], mut policies: Value) -> String {
     policies["replication_clusters"] = json!(clusters);
     policies["confirmed_clusters"] = json!(clusters);
@@ -82,7 +84,8 @@ fn connect_pump(world: &mut World) -> Client {
     pump
 }
 
-/// A pump whose consumer 1 reads the topic for `b`. It has no permits yet.
+/// Connects a scripted replication sender whose consumer 1 reads the topic for cluster `b`. It has
+/// no permits yet.
 fn attach(world: &mut World) -> Client {
     let mut pump = connect_pump(world);
     pump.subscribe(world, TOPIC, &cursor_name("b"), false, 1);
@@ -94,7 +97,8 @@ fn confirm(world: &mut World, pump: &mut Client, last: &Got) {
     world.run_until_idle();
 }
 
-/// What a new pump gets for `b`. It confirms nothing.
+/// Returns the payloads that a new replication sender receives for cluster `b`, without confirming
+/// any.
 fn unsent(world: &mut World) -> Vec<String> {
     let mut pump = attach(world);
     let texts = pump.receive_texts(world, 1, PLENTY);
@@ -138,7 +142,7 @@ fn about(name: &str, request: SubscriptionRequest) -> TopicRequest {
     TopicRequest::Subscription { name, request }
 }
 
-/// The pump's open request to the core of the shard.
+/// The replication sender's pending request for work, sent to the shard's core.
 struct Feed(Receiver<Answer>);
 
 impl Feed {

@@ -86,7 +86,8 @@ impl Source {
         self.world.feed(self.client.peer, &frame);
     }
 
-    /// Both sequence ids of the receipt, and whether the entry was stored.
+    /// Publishes an entry. Returns the receipt's sequence id and highest sequence id, and whether
+    /// the entry was stored.
     fn publish(&mut self, metadata: MessageMetadata, text: &str) -> (u64, u64, bool) {
         self.send(metadata, text);
         let answer = self.client.next(&mut self.world).command;
@@ -144,7 +145,8 @@ fn receipts_name_the_source_position_and_only_deduplication_drops_repeats() {
     }
 }
 
-/// The source matches receipts by the first property, and appends the true position last.
+/// The source cluster matches receipts by the first source position property, but appends the true
+/// position as the last one.
 #[test]
 fn a_republished_message_is_deduplicated_by_its_last_position() {
     let mut source = Source::new(crate::dedup::config(), true);
@@ -268,7 +270,7 @@ fn a_refused_entry_is_not_overtaken() {
         source.policy(&key, &json!({ "maxMessageSize": 500 }));
         let large = "L".repeat(1000);
         source.send(message("p", 0, &["1:0"]), "first");
-        // With the first entry still on its way to the disk, and then with an idle log.
+        // Test first with the first entry still being written, and then with an idle log.
         for answers in [&[Type::SendReceipt][..], &[]] {
             source.send(message("p", 1, &["1:1"]), &large);
             source.send(message("p", 2, &["1:2"]), "later");
@@ -279,7 +281,8 @@ fn a_refused_entry_is_not_overtaken() {
             for error in inbox.filter_map(|frame| frame.command.send_error) {
                 assert_eq!(error.error(), ServerError::PersistenceError);
             }
-            // A SEND that crosses the notice is dropped. The Java client returns on the same connection.
+            // A SEND that races with CLOSE_PRODUCER is dropped. The Java client reopens the
+            // producer on the same connection.
             source.send(message("p", 3, &["1:3"]), "crossing");
             source.open();
         }

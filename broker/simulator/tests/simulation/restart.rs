@@ -125,7 +125,7 @@ fn a_restart_keeps_topics_subscriptions_cursors_and_batches() {
     }
 }
 
-/// A receipt is a promise; a message without one may be there or not.
+/// A message with a receipt must survive a crash; a message without one may or may not.
 #[test]
 fn what_was_not_synced_was_not_acknowledged() {
     for keep in [
@@ -206,7 +206,7 @@ fn a_cumulative_ack_of_the_end_of_a_batch_is_kept() {
         let mut id = got[1].id();
         id.ack_set = vec![0b1_1111];
         client.ack(&mut world, 7, vec![id.clone()], true);
-        // A second time it changes nothing, and loses nothing.
+        // Repeating the acknowledgment changes nothing and loses nothing.
         client.ack(&mut world, 7, vec![id], true);
         world.restart_or_crash(clean);
         let mut client = Client::connect(&mut world, 1);
@@ -220,7 +220,7 @@ fn a_cumulative_ack_of_the_end_of_a_batch_is_kept() {
     }
 }
 
-/// What a seek into a batch leaves out is neither delivered nor counted.
+/// The messages that a seek into a batch skips are neither delivered nor counted.
 #[test]
 fn a_seek_into_a_batch_counts_what_is_delivered() {
     let (mut world, topic, mut client) = World::new(small()).with_producer(1);

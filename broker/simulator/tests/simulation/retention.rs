@@ -34,7 +34,7 @@ pub(crate) fn retain(world: &mut World, topic: &str, limits: (i64, i64)) {
     world.apply_metadata(&policies_key(topic), policy("retention", limits));
 }
 
-/// A reader at the first message there is, as consumer 1 without permits.
+/// Connects a reader at the earliest message, as consumer 1 without permits.
 pub(crate) fn reader(world: &mut World, topic: &str) -> Client {
     let mut client = Client::connect(world, 0);
     let name = format!("reader-{}", client.peer.0);
@@ -70,7 +70,8 @@ fn pass_through(world: &mut World, count: u64, size: usize) {
     world.cut(client.peer);
 }
 
-/// Four closed ledgers of 0.4 MB and an open one of half that: 1 MiB takes the open one and three more.
+/// With four closed ledgers of 0.4 MB and an open one of half that, a 1 MiB retention keeps the
+/// open ledger and three more.
 #[test]
 fn either_limit_lets_whole_ledgers_go() {
     for (limits, at_once, later) in [
@@ -118,7 +119,8 @@ fn the_last_ledger_of_a_quiet_topic_is_closed_and_goes() {
     retain(&mut world, TOPIC, (60, -1));
     pass_through(&mut world, 3, 1);
     world.pass(4 * HOUR + 50 * MINUTE, MINUTE);
-    // The empty ledger after it changes neither the last message nor, when it is replaced, the time of closing.
+    // The empty ledger that follows does not change the last message id, and replacing it does not
+    // change the earlier ledger's close time.
     world.restart();
     let mut client = reader(&mut world, TOPIC);
     let last = client.last_message_id(&mut world, 1, 5);

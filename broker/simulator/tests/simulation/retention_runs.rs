@@ -13,14 +13,15 @@ use vela_simulator::client::{Client, Got, say};
 use vela_simulator::rng::{Rng, seeds};
 use vela_simulator::scenario::policies_key;
 
-/// Topics by what keeps their messages. The consumers of the first two acknowledge nothing.
+/// Topic numbers, named after what retains their messages. The consumers of the first two topics
+/// acknowledge nothing.
 const BACKLOG: u64 = 0;
 const TTL: u64 = 1;
 const BY_TIME: u64 = 2;
 const FOR_EVER: u64 = 3;
 const NOT_RETAINED: u64 = 4;
 const TOPICS: u64 = 5;
-/// The TTL, and the time of retention.
+/// The TTL and the retention time, in milliseconds.
 const LIFETIME: u64 = 5 * MINUTE;
 
 struct Message {
@@ -36,9 +37,9 @@ struct Run {
     world: World,
     rng: Rng,
     client: Client,
-    /// By sequence id.
+    /// The published messages, indexed by sequence id.
     messages: Vec<Message>,
-    /// The consumer of [`BACKLOG`] has had its messages before this one.
+    /// The consumer of [`BACKLOG`] has received its messages with a lower index than this.
     delivered: usize,
     moved: u64,
 }

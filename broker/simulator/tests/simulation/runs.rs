@@ -7,21 +7,22 @@ use super::sim::{Outcome, run};
 use vela_simulator::Fault;
 use vela_simulator::rng::seeds_with_fresh;
 
-/// Seeds that found a fault.
+/// Seeds that once found a bug.
 const REGRESSIONS: [u64; 7] = [
-    // A SEND was refused after its PRODUCER, whose id was in use again.
+    // Bug: a SEND was rejected after its PRODUCER, whose id had been reused.
     179_827_683_706_837,
-    // A buffer that became idle while its shard rested was not counted.
+    // Bug: a buffer that became idle while its shard was idle was not accounted for.
     179_827_799_410_364,
-    // Delayed entries that were due waited for a timer between two scans.
+    // Bug: delayed entries that were due waited for a timer between two scans.
     179_827_799_414_684,
-    // A producer sent and closed while its opening waited.
+    // Bug: a producer sent and closed while its PRODUCER request was still pending.
     1_798_490_000_200_032,
-    // Consumers of one subscription took each other's grants of output, for ever.
+    // Bug: consumers of one subscription endlessly took each other's output memory grants.
     918_273_895,
-    // After one consumer had to wait for memory, the next got an acknowledged entry.
+    // Bug: after one consumer had to wait for memory, the next received an acknowledged entry.
     918_273_903,
-    // The simulator came to rest while a timer was due and a block waited for the write interval.
+    // Bug: the simulator became idle while a timer was due and a block waited for the write
+    // interval.
     25_088_055_041_153,
 ];
 
@@ -50,7 +51,7 @@ fn random_runs_keep_every_promise() {
     );
     assert!(failed.is_empty(), "seeds {failed:?} failed");
     if seeds.len() >= 100 {
-        // Runs that never get anywhere would find nothing.
+        // Check that the runs made progress; runs that do nothing would find nothing.
         let done = [
             total.receipts,
             total.deliveries,
@@ -66,7 +67,8 @@ fn random_runs_keep_every_promise() {
     }
 }
 
-/// Runs seeds from 0 until a planted fault was found three times, 200 at most: how many found it, of how many.
+/// Runs up to 200 seeds, starting at 0, until an injected fault has been detected three times.
+/// Returns counts of the runs, including how many detected it.
 fn hunt(fault: Fault) -> (u64, u64, u64) {
     let wanted = if std::env::var_os("VELA_SIM_COUNT").is_some() {
         u64::MAX

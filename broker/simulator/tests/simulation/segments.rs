@@ -141,7 +141,8 @@ fn a_subscription_that_is_stored_after_a_split_which_its_core_had_not_seen_misse
     assert_eq!(world.metadata(key).unwrap(), r#"{"queue":true,"since":1}"#);
     Client::producing(&mut world, 1, LOW).publish(&mut world, 1, 0, "m");
     assert_eq!(backlog(&mut world, LOW), 1);
-    // The record alone has sealed the parent, as after a restore.
+    // The scalable topic's metadata alone has caused the parent segment to be sealed, as after a
+    // restore.
     assert!(world.internal_stats(PARENT).terminated);
 }
 
@@ -160,7 +161,7 @@ fn an_opening_waits_for_a_layout_that_its_core_has_not_seen_but_not_for_ever() {
     assert_eq!(client.producer_success(&mut world).request_id, 5);
     world.elapse(750);
     assert_eq!(client.error(&mut world, 6).0, ServerError::TopicNotFound);
-    // The right id with other hashes names nothing.
+    // A segment name with an existing id but a different hash range does not exist.
     client.say(
         &mut world,
         &say::producer("segment://public/default/t/0000-ffff-1", 3, 7, None),
@@ -224,7 +225,7 @@ fn a_sealed_segment_is_needed_by_a_backlog_a_reader_and_a_retention_and_by_nothi
     let messages = client.receive(&mut world, 1, 10);
     client.ack_all(&mut world, 1, &messages);
     assert!(!is_needed(&mut world));
-    // A queue consumer needs no mark.
+    // A queue (Shared) consumer needs no "drained" mark in the metadata store.
     assert_eq!(world.metadata(MARK), None);
     client.subscribe_with(&mut world, say::reader(PARENT, "r", 2, 101));
     assert!(is_needed(&mut world));
@@ -258,7 +259,7 @@ fn unloading_world() -> World {
     world
 }
 
-/// Uses a subscription, publishes a message, and stays away.
+/// Uses a subscription, publishes a message, and then disconnects for `minutes_away` minutes.
 fn visit(world: &mut World, subscription: &str, minutes_away: u64) {
     let mut client = Client::producing(world, 0, PARENT);
     client.subscribe(world, PARENT, subscription, false, 1);
@@ -360,7 +361,7 @@ fn a_bucket_changes_hands_as_a_whole_when_its_holder_has_acknowledged_all_of_it(
     client.flow(&mut world, 2, 10);
     send(&mut world, &mut client, Some(0xa000), "waits");
     send(&mut world, &mut client, Some(0), "low");
-    // Without the field the low 16 bits of the key's hash count: 0x0125 and 0xfa47.
+    // Without `entry_hash_min`, the low 16 bits of the key's hash decide: 0x0125 and 0xfa47.
     send(&mut world, &mut client, None, "key1");
     send(&mut world, &mut client, None, "hello");
     assert_eq!(

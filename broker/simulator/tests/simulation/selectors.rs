@@ -63,7 +63,8 @@ fn publish(
     world.cut(producer.peer);
 }
 
-/// The batch indexes and numbers of the messages that a client hands out. They are what the delivery costs.
+/// Returns the batch index and number of each message that a client would hand to its application.
+/// Their count is the delivery's cost in permits.
 fn numbers(got: &Got) -> Vec<(usize, u32)> {
     let payloads = match got.batch {
         Some(count) => {

@@ -1,4 +1,5 @@
-//! The shape of the code, as a test: what fits on a screen, and which layer of the engine or of `http` may name which.
+//! Tests the structure of the source code: limits on function and file length, and which layers of
+//! the engine and of `http` may import which.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -7,13 +8,14 @@ use vela_simulator::repository;
 
 use super::crates::members;
 
-/// Lines of a function, and of a file, at most.
+/// Maximum number of lines in a function, and in a file.
 const FUNCTION: usize = 70;
 const FILE: usize = 600;
-/// Files in which one type is implemented, at most.
+/// Maximum number of files that may contain `impl` blocks for one type.
 const FILES_OF_A_TYPE: usize = 8;
 
-/// Functions that are longer, and how long they may be. They only get shorter: whoever makes one fit takes it off the list.
+/// Functions that exceed the length limit, with their allowed length. They may only get shorter;
+/// remove a function from this list once it fits.
 const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("bench/src/consumers.rs message", 82),
     ("bench/src/engine.rs carry_out", 87),
@@ -34,15 +36,15 @@ const LONG_FUNCTIONS: &[(&str, usize)] = &[
     ("client/src/core/machine/incoming.rs on_command", 148),
     ("client/src/driver.rs collect", 76),
 ];
-/// The same of files.
+/// Files that exceed the length limit, with their allowed length.
 const LONG_FILES: &[(&str, usize)] = &[("client/src/message.rs", 647)];
-/// Types that are implemented in more files, and in how many at most.
+/// Types whose `impl` blocks are spread over more files than the limit, with their allowed number.
 const SPREAD_TYPES: &[(&str, usize)] = &[("broker/simulator World", 10)];
 
-/// Imports of the engine that go up in the order of [`LAYERS`], at most.
+/// Maximum number of imports in the engine that violate the order of [`LAYERS`].
 const UPWARD: usize = 8;
-/// The layers of the engine, each naming only those before it. Files that are no layer of their own are `common`, but for the names that all
-/// use: those are `names`.
+/// The layers of the engine; each may import only earlier ones. Files outside these folders belong
+/// to `common`, except for the widely used name types, which belong to `names`.
 const LAYERS: [&str; 16] = [
     "names",
     "schema",
@@ -65,7 +67,8 @@ const NAMES: [&str; 8] = [
     "client", "cost", "discards", "keys", "meter", "murmur", "name", "time",
 ];
 
-/// The layers of `http`. A module names only those of its own layer and of earlier ones, and the state in the crate's root.
+/// The layers of `http`. A module may import only from its own and earlier layers, and the state in
+/// the crate's root.
 const HTTP_LAYERS: [&str; 9] = [
     "clock given header_case job_status params publish_time pulsar_paths response sample socket urls write_timeout",
     "cluster path_encoding pool target",
@@ -80,7 +83,7 @@ const HTTP_LAYERS: [&str; 9] = [
     "cluster::calls cluster::group_rates cluster::settings framework host",
 ];
 
-/// All sources below a folder, but for tests.
+/// Returns all source files below a folder, excluding tests.
 fn sources(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir).unwrap() {
@@ -96,7 +99,7 @@ fn sources(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The functions of a formatted source, and their lines.
+/// Returns the functions in a rustfmt-formatted source file, with their lengths in lines.
 fn functions(text: &str) -> Vec<(String, usize)> {
     let lines: Vec<&str> = text.lines().collect();
     let mut found = Vec::new();
@@ -120,7 +123,8 @@ fn functions(text: &str) -> Vec<(String, usize)> {
         if let Some((_, name)) = name {
             let end = format!("{indent}}}");
             let length = lines[at..].iter().position(|line| *line == end);
-            // One without a body, or with its body in the same line, ends before the next one.
+            // Skip a function that has no body, or whose body is on the same line: it ends before
+            // the next opening brace.
             let body = lines[at..].iter().position(|line| line.ends_with('{'));
             let none = lines[at..].iter().position(|line| line.ends_with(';'));
             if let (Some(length), Some(body)) = (length, body)
@@ -136,7 +140,8 @@ fn functions(text: &str) -> Vec<(String, usize)> {
     found
 }
 
-/// What is over its limit and not on the list, or on the list for nothing.
+/// Returns the items that exceed their limit without an exception in `allowed`, and the exceptions
+/// that are no longer needed.
 fn wrong(over: &BTreeMap<String, usize>, allowed: &[(&str, usize)], unit: &str) -> Vec<String> {
     let allowed: BTreeMap<&str, usize> = allowed.iter().copied().collect();
     let mut wrong = Vec::new();
@@ -177,7 +182,7 @@ fn functions_fit_on_a_screen_and_files_into_a_head() {
     assert!(bad.is_empty(), "{}", bad.join("\n"));
 }
 
-/// A file's place in the engine: `topic::publish`.
+/// A file's module path within the engine, such as `topic::publish`.
 type Module = Vec<String>;
 
 fn module(engine: &Path, path: &Path) -> Module {
@@ -197,7 +202,8 @@ fn layer(module: &[String]) -> usize {
     LAYERS.iter().position(|known| *known == layer).unwrap()
 }
 
-/// The paths below the engine that a source names, `use` groups taken apart one level deep.
+/// Returns the engine module paths that a source file refers to. `use` groups are expanded one
+/// level deep.
 fn named(me: &[String], text: &str) -> Vec<Module> {
     let code: Vec<&str> = text
         .lines()
@@ -270,7 +276,7 @@ fn the_layers_of_the_engine_name_only_those_below() {
     let list: Vec<&str> = upward.iter().map(String::as_str).collect();
     assert!(upward.len() <= UPWARD, "{}", list.join("\n"));
     for from in files.keys() {
-        // Whoever is reached from here and reaches back is in a circle with it.
+        // A module that is reachable from this one and leads back to it forms an import cycle.
         let (mut seen, mut next) = (BTreeSet::new(), vec![from]);
         while let Some(at) = next.pop() {
             for to in edges.get(at).into_iter().flatten().copied() {
@@ -323,7 +329,8 @@ fn the_layers_of_http_name_only_those_below() {
 
 #[test]
 fn only_the_model_of_metadata_spells_the_prefix_of_a_key() {
-    // The settings are below the model, which takes their prefix from them.
+    // Exclude the config crate: it is a lower layer than the metadata model, which imports the
+    // settings' key prefix from it.
     let is_checked = |it: &&str| {
         it.starts_with("broker")
             && !["broker/admin/metadata", "broker/config", "broker/simulator"].contains(it)
@@ -334,7 +341,8 @@ fn only_the_model_of_metadata_spells_the_prefix_of_a_key() {
         .filter(|it| it.ends_with('/'));
     for package in members().into_iter().filter(is_checked) {
         for path in sources(&repository().join(package).join("src")) {
-            // The commands spell routes, which begin with the same words.
+            // Skip the CLI commands, whose REST routes begin with the same words as the key
+            // prefixes.
             if path.starts_with(repository().join("broker/src/cli/manage")) {
                 continue;
             }
@@ -380,7 +388,7 @@ fn a_subscription_names_no_topic_and_a_topic_no_shard() {
 fn implemented(text: &str) -> BTreeSet<String> {
     let heads = text.lines().filter_map(|line| line.strip_prefix("impl"));
     let name = |head: &str| {
-        // Without generic parameters and arguments.
+        // Strip generic parameters and arguments.
         let mut depth = 0;
         let outside = |c: &char| {
             depth += i32::from(*c == '<') - i32::from(*c == '>');

@@ -1,4 +1,5 @@
-//! Shards as values: what a move keeps and refuses, what idle shards cost, and how far a policy change reaches.
+//! Moving shards between cores: what a move preserves and rejects, what idle shards cost, and which
+//! topics a policy change affects.
 
 use vela_engine::admin::{Answer, Request, TopicRequest};
 use vela_engine::name::TopicName;
@@ -170,7 +171,7 @@ fn a_move_waits_some_seconds_for_the_reads_of_a_last_message_id() {
             World::new(WorldConfig::small_cache()).with_producer(0);
         client.subscribe(&mut world, &topic, "s", false, 1);
         client.publish_many(&mut world, 0..3, "m");
-        // The search has to pass them, with a read for each.
+        // Publish markers, which the search for the last message must skip with one read each.
         for sequence_id in 3..9 {
             let marker = vela_proto::MessageMetadata {
                 sequence_id,
@@ -224,7 +225,8 @@ fn the_limit_of_topics_counts_a_shard_once_wherever_it_is() {
     assert_eq!(client.error(&mut world, request).1, vela_engine::TOO_MANY);
 }
 
-/// The turns that a core needs for a change of metadata.
+/// Changes a metadata key, and returns the number of event loop iterations needed to apply the
+/// change.
 fn turns_after(world: &mut World, key: &str, value: &str) -> usize {
     world.put_metadata(key, value.as_bytes());
     let mut turns = 0;
@@ -278,7 +280,7 @@ fn a_policy_change_reaches_only_its_topics_a_part_in_each_turn() {
         [true; 3]
     );
 
-    // Changes that keep coming do not keep the last topic from getting one.
+    // A constant stream of policy changes must not starve the last topic of its update.
     let mut producer = Client::connect(&mut world, 0);
     producer.producer(&mut world, &name(999), 1);
     for _ in 0..32 {

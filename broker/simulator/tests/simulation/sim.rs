@@ -27,7 +27,7 @@ pub struct Outcome {
     pub reads: u64,
     pub seeks: u64,
     pub stats: u64,
-    /// How often a planted fault struck.
+    /// The number of times an injected fault was triggered.
     pub struck: u64,
 }
 
@@ -91,7 +91,8 @@ pub fn config(rng: &mut Rng, fault: Fault) -> WorldConfig {
     };
     settings.checkpoint_interval_bytes = rng.range(4 << 10, 64 << 10);
     settings.checkpoint_bytes_per_ms = 1 << rng.below(12);
-    // Producer names are always new, so nothing is a duplicate; but the log has records of another kind.
+    // Producer names are always new, so nothing is a duplicate, but deduplication adds another kind
+    // of log record.
     settings.policies.deduplication = rng.one_in(4);
     config.shard.block_bytes = 4096 << rng.below(4);
     config.shard.budget_bytes = 8 << (10 + rng.below(7));
@@ -251,7 +252,7 @@ impl Run {
         self.listen();
     }
 
-    /// Memory is short on a core: it gives up some of its cache, or all.
+    /// Simulates memory pressure on a random core, which then evicts some or all of its cache.
     fn press(&mut self) {
         let core = self.rng.below(u64::from(self.world.config.cores)) as CoreId;
         let bytes = match self.rng.below(3) {
@@ -301,7 +302,7 @@ impl Run {
         }
     }
 
-    /// A client sends a command.
+    /// Makes a random client send a random command.
     fn act(&mut self) {
         let Run {
             world,
@@ -349,7 +350,7 @@ impl Run {
                 if actor.producers.contains_key(&id) {
                     actor.close_producer(world, id);
                 }
-                // Often directly after the close.
+                // Often reopen the producer directly after closing it.
                 if rng.one_in(2) {
                     actor.open_producer(
                         world,
@@ -410,7 +411,8 @@ impl Run {
         for _ in 0..10_000 {
             self.world.run_until_idle();
             self.listen();
-            // Freed in between: a planted write failure may only just have struck.
+            // Free the disks again, because an injected write failure may have triggered only just
+            // now.
             for shard in 0..self.world.config.shards {
                 self.world.free_disk(shard);
             }
@@ -452,7 +454,8 @@ impl Run {
         );
     }
 
-    /// Faults end; everything is delivered and acknowledged, and nothing is redelivered.
+    /// Stops injecting faults, and checks that everything is delivered and acknowledged and that
+    /// nothing is then redelivered.
     fn finish(&mut self) {
         self.rest();
         for actor in 0..self.actors.len() {
@@ -531,7 +534,7 @@ impl Run {
     }
 }
 
-/// One run.
+/// Performs one randomized run with the given seed and injected fault.
 pub fn run(seed: u64, fault: Fault) -> Outcome {
     let mut run = Run::new(seed, fault);
     let steps = run.rng.range(200, 1500);

@@ -1,8 +1,10 @@
-//! The promise that the engine, the codec and the limiter do no IO, read no clock, draw no random number and take no lock, as a test.
+//! Tests that the engine, the codec and the limiter do no I/O, read no clock, draw no random number
+//! and take no lock.
 
 use std::path::{Path, PathBuf};
 
-/// What those sources must not name. `tokio` and the like stand for themselves.
+/// Identifiers that must not appear in those crates' sources. Crate names such as `tokio` forbid
+/// the whole crate.
 const FORBIDDEN: [&str; 24] = [
     "glommio",
     "tokio",
@@ -45,21 +47,22 @@ fn code(text: &str) -> String {
         .join("\n")
 }
 
-/// What one file may name all the same, and why.
+/// Exceptions: a file and the forbidden identifier that it may use.
 const ALLOWED: [(&str, &str); 6] = [
-    // Read only after an invariant has broken, to decide whether that panics.
+    // An environment variable is read only after an invariant is violated, to decide whether to
+    // panic.
     ("base/src/invariant.rs", "std::env::"),
     // Buffers of blocks return to their pool on whichever thread drops them last.
     ("log/logic/src/block/pool.rs", "Mutex"),
-    // The disk of tests, which outlives the log that a simulated crash ends.
+    // The in-memory disk for tests, which must outlive the log that a simulated crash drops.
     ("log/logic/src/memory.rs", "Mutex"),
-    // The list of listeners: locked to register one, and on a change of the limiter's state; never while one is called, never on the
-    // way of a message.
+    // The list of listeners is locked to register one and when the limiter's state changes; never
+    // while a listener is called, and never on the message path.
     ("limiter/src/notify.rs", "Mutex"),
-    // The same lock, or loom's.
+    // Re-exports the same mutex, or loom's in model-checking tests.
     ("limiter/src/sync.rs", "Mutex"),
-    // The queue of those who found no room: locked while somebody waits and to begin waiting, never where there is room, never while
-    // one is woken.
+    // The queue of waiters for capacity is locked only to start waiting and while there are
+    // waiters; never when capacity is available, and never while a waiter is woken.
     ("limiter/src/reservation.rs", "Mutex"),
 ];
 

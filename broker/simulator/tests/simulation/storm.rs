@@ -28,8 +28,8 @@ const KINDS: [SubType; 4] = [
     SubType::KeyShared,
 ];
 
-/// What a connection has open: the last digit of the request that opened it, 1 to 3 for producers, 4 to 6 for
-/// consumers.
+/// The producers and consumers that a connection has open, each identified by the last digit of the
+/// request id that opened it: 1 to 3 for producers, 4 to 6 for consumers.
 type Open = BTreeSet<u64>;
 
 struct Storm {
@@ -212,7 +212,7 @@ impl Storm {
                 let world = &mut self.world;
                 return self.clients[at].0.send(world, id, self.sent, &text);
             }
-            // Mostly the other commands have an open consumer to refer to.
+            // Usually send the other commands only if there is an open consumer to refer to.
             _ if !consumes && !self.rng.one_in(10) => return,
             17..=20 => say::flow(id, self.rng.range(1, 50) as u32),
             21..=23 => {
@@ -258,7 +258,8 @@ impl Storm {
             .retain(|(client, _)| world.is_open(client.peer));
     }
 
-    /// Every request has a response, or will get one.
+    /// Collects the responses to admin requests, and checks that each request has been or will be
+    /// answered.
     fn hear(&mut self, over: bool) {
         for (question, receiver) in std::mem::take(&mut self.asked) {
             match receiver.try_recv() {
@@ -310,7 +311,7 @@ impl Storm {
     }
 }
 
-/// Which seeds: [`seeds`].
+/// See [`seeds`] for the choice of seeds.
 #[test]
 fn whatever_administration_does_meanwhile_is_answered() {
     let seeds = seeds(150);

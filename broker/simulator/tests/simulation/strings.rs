@@ -32,7 +32,8 @@ fn string(rng: &mut Rng) -> Vec<u8> {
     out
 }
 
-/// The command with these bytes wherever its text has as many `#`: types of Rust cannot hold them.
+/// Encodes a command, replacing each equally long sequence of `#` with `bytes`, because Rust
+/// strings cannot hold invalid UTF-8.
 fn with_bytes(command: &BaseCommand, bytes: &[u8]) -> BytesMut {
     let mut out = say::bytes(command);
     let mark = vec![b'#'; bytes.len()];
@@ -46,7 +47,7 @@ fn with_bytes(command: &BaseCommand, bytes: &[u8]) -> BytesMut {
     out
 }
 
-/// Names the producer of a PRODUCER.
+/// Sets the producer name in a PRODUCER command to arbitrary bytes.
 fn call(command: &mut BaseCommand, name: &[u8]) {
     command.producer.as_mut().unwrap().exact = Some(Exact::ToSend(Box::new(Strings {
         producer_name: Some(name.to_vec().into()),
@@ -70,7 +71,7 @@ fn subscribe(world: &mut World, client: &mut Client, topic: &str, name: &[u8], i
     client.success(world, request);
 }
 
-/// What a consumer gets: positions, and entries as they are.
+/// Returns the message id and raw entry bytes of each message that a consumer has received.
 fn entries(world: &mut World, client: &mut Client) -> Vec<(proto::MessageIdData, Bytes)> {
     client.settle(world);
     let messages = client.inbox.drain(..);
@@ -78,7 +79,8 @@ fn entries(world: &mut World, client: &mut Client) -> Vec<(proto::MessageIdData,
     messages.collect()
 }
 
-/// A message or a batch of such strings, in any compression: the SEND, and the entry in it.
+/// Builds a message or batch with arbitrary byte strings and a random compression. Returns the SEND
+/// frame and its entry.
 fn message(rng: &mut Rng, name: &[u8], sequence_id: u64) -> (BytesMut, Bytes) {
     let mut bytes = || Bytes::from(string(rng));
     let mut strings = Strings {
@@ -181,7 +183,8 @@ fn any_bytes_come_back_as_they_were_sent_after_a_restart_too() {
     }
 }
 
-/// Two names that Pulsar reads as one text: the second producer's messages would be duplicates of the first one's.
+/// Uses two producer names that Pulsar decodes to the same text, so that it would treat the second
+/// producer's messages as duplicates.
 #[test]
 fn deduplication_tells_names_apart_that_are_no_text() {
     let mut config = WorldConfig::default();

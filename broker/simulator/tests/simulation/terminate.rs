@@ -13,7 +13,7 @@ fn position(receipt: (u64, u64, u64)) -> Position {
     Position::new(receipt.1 as i64, receipt.2 as i64)
 }
 
-/// The topic on either core, the caller on either core.
+/// Runs with the topic and the client on the same core and on different cores.
 #[test]
 fn producers_are_closed_and_refused_and_consumers_hear_of_the_end() {
     for (home, core) in [(0, 0), (1, 0)] {
@@ -42,12 +42,12 @@ fn producers_are_closed_and_refused_and_consumers_hear_of_the_end() {
         let end = client.expect(&mut world, Type::ReachedEndOfTopic);
         assert_eq!(end.command.reached_end_of_topic.unwrap().consumer_id, 8);
         client.expect_silence(&mut world);
-        // A SEND that crosses the notice is dropped; a new producer is refused.
+        // A SEND that races with CLOSE_PRODUCER is dropped, and a new producer is rejected.
         client.send(&mut world, 1, 2, "c");
         client.expect_silence(&mut world);
         client.say(&mut world, &say::producer(&topic, 1, 90, Some(&name)));
         client.expect_error(&mut world, 90, ServerError::TopicTerminatedError);
-        // The notice arrives before the response to the acknowledgment that caused it.
+        // REACHED_END_OF_TOPIC arrives before the response to the acknowledgment that caused it.
         let acked = say::ack(7, ids(7), false, Some(91));
         client.say(&mut world, &acked);
         assert_eq!(

@@ -1,7 +1,8 @@
-//! One model of a topic, and random programs that run against it.
+//! A reference model of one topic, and random programs that are checked against it.
 //!
-//! [`promises`] says what applications may see, and knows no segment, shard or replicator. The [`producers`] and
-//! [`consumers`] tell it what they do and get. Meanwhile the [`site`] does what must not show.
+//! [`promises`] defines what applications may observe, without reference to segments, shards or
+//! replicators. The [`producers`] and [`consumers`] report their actions and results to it.
+//! Meanwhile [`site`] causes faults and maintenance that must not be visible to applications.
 
 mod consumers;
 mod producers;
@@ -21,12 +22,14 @@ struct Run {
     rng: Rng,
     site: Site,
     model: Model,
-    /// One for each region.
+    /// One producer for each region.
     producers: Vec<Producer>,
     fenced: Option<Producer>,
-    /// Nothing more is sent, so workers give up incomplete messages.
+    /// Whether the run is finishing. Nothing more is sent then, so workers discard incomplete
+    /// chunked messages.
     is_finishing: bool,
-    /// Numbers their names. A reader with the name of one that the broker still knows would continue at its position.
+    /// A counter that makes reader names unique. A reader that reused a name still known to the
+    /// broker would continue at that position.
     readers: u32,
 }
 
@@ -91,7 +94,8 @@ impl Run {
         self.site.run_some(&mut self.rng);
     }
 
-    /// A region joins, or loses all its data. It has no consumer until a message has reached it.
+    /// Adds a region, or makes one lose all its data. The region gets no consumer until a message
+    /// has reached it.
     fn renew_region(&mut self, mut region: usize) {
         if self.site.listed < self.site.plan.regions {
             region = self.site.join();
@@ -111,7 +115,8 @@ impl Run {
         }
     }
 
-    /// After one region has worked its backlog off, the others have only what it never had.
+    /// Consumes one region's whole backlog, and checks that the other regions' backlogs then
+    /// contain only messages that it never had.
     fn finish(&mut self) {
         self.is_finishing = true;
         self.site.pass(2 * producers::DELAY_MAX_MS);

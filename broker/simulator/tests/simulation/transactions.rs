@@ -99,7 +99,8 @@ impl Scene {
         texts
     }
 
-    /// The same of the input and both outputs.
+    /// Returns the unacknowledged messages of subscription `s` on the input topic and on both
+    /// output topics.
     fn all_left(&mut self) -> [String; 3] {
         let [first, second] = self.outputs.clone();
         [self.input.clone(), first, second].map(|topic| self.left(&topic).join(" "))
@@ -110,7 +111,8 @@ const OPEN: [&str; 3] = ["", "", ""];
 const COMMITTED: [&str; 3] = ["", "out", "out"];
 const ABORTED: [&str; 3] = ["in", "", ""];
 
-/// Returns whether the end had come to rest before the crash, and whether the transaction had ended after it.
+/// Crashes `steps` steps after END_TXN. Returns whether the broker had become idle before the
+/// crash, and whether the transaction had ended after it.
 fn crash_after(steps: u64, commit: bool, seed: u64) -> (bool, bool) {
     let (mut scene, mut rng) = (Scene::new(), Rng::new(seed));
     let command = txn::end(scene.txn, commit);
@@ -124,7 +126,7 @@ fn crash_after(steps: u64, commit: bool, seed: u64) -> (bool, bool) {
         1 => Kept::Prefix(20),
         _ => Kept::All,
     });
-    // No client has to come for a decided transaction to be finished.
+    // A decided transaction is completed without any client connecting.
     scene.world.pass(2000, 500);
     let (wanted, left) = (if commit { COMMITTED } else { ABORTED }, scene.all_left());
     assert!(
@@ -176,7 +178,7 @@ fn a_late_send_is_refused_and_the_outcome_is_known_hours_later() {
 #[test]
 fn neither_ttl_nor_skipping_nor_truncation_takes_a_part_of_an_open_transaction() {
     let mut scene = Scene::new();
-    // Several ledgers.
+    // Send enough messages to fill several ledgers.
     (0..30).for_each(|_| assert_eq!(scene.send(2, "out"), None));
     let output = scene.outputs[0].clone();
     scene

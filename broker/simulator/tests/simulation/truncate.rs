@@ -1,4 +1,4 @@
-//! A truncation or a trim that answers success has done its work.
+//! A truncation or a trim that reports success has really deleted the entries.
 
 use vela_engine::admin::{Answer, TopicRequest};
 use vela_log::memory::Kept;

@@ -1,4 +1,5 @@
-//! Damaged entries on a running broker: their neighbours are served, and the admin call gives up exactly them.
+//! Damaged entries on a running broker: their neighbours are still served, and the admin call
+//! discards exactly the damaged ones.
 
 use vela_engine::admin::{Answer, TopicRequest, Unreadable, UnreadableSearch};
 use vela_log::Position;
@@ -34,7 +35,8 @@ pub(crate) fn place(bytes: &[u8], number: u64) -> Option<usize> {
         .position(|it| it == text.as_bytes())
 }
 
-/// In a topic's first ledger these are the numbers of the messages.
+/// Returns the entry ids of the unreadable entries. In a topic's first ledger these equal the
+/// message numbers.
 pub(crate) fn entries(found: &Unreadable) -> Vec<u64> {
     found
         .runs
@@ -75,7 +77,7 @@ fn filled(delayed: u64) -> World {
     world
 }
 
-/// Has the messages sorted.
+/// Forces the topic's messages to be sorted from the log into a table.
 fn sort(world: &mut World) {
     let other = merging::topic(1);
     retain(world, &other, (-1, -1));
@@ -83,7 +85,7 @@ fn sort(world: &mut World) {
     assert!(!world.wal(0).files().is_empty());
 }
 
-/// Overwrites so many bytes that end with the text of a message.
+/// Overwrites the `len` stored bytes that end with the text of message `number`.
 pub(crate) fn damage(world: &World, number: u64, len: usize) {
     world.wal(0).edit(|bytes| {
         if let Some(end) = place(bytes, number).map(|at| at + text(number).len()) {
@@ -114,7 +116,7 @@ fn every_subscription_loses_exactly_the_unreadable_entries() {
         let (mut rng, kind) = (Rng::new(seed), kinds[seed as usize % 4]);
         let delayed = if seed % 4 < 2 { 5 } else { 0 };
         let world = &mut filled(delayed);
-        // The long stretch takes the length of a record, and the end of the one before.
+        // The long damaged range covers a record's length field and the end of the previous record.
         let (one, two) = (rng.range(6, 19), rng.range(35, 38));
         let lost = [one, two - 1, two, 59];
         (seed % 3 == 1).then(|| sort(world));

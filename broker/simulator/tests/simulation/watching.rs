@@ -82,7 +82,7 @@ fn a_pattern_filters_the_list_and_its_hash() {
         some.topics_hash.as_deref(),
     );
     assert_eq!((again.topics.len(), again.changed), (0, Some(false)));
-    // The client applies a pattern that the broker does not.
+    // If the broker does not apply a pattern, it returns all topics and the client filters them.
     for unapplied in [r"persistent://public/default/\X", &"x".repeat(51)] {
         let all = list(&mut world, &mut client, Some(unapplied), None);
         assert_eq!((all.topics.len(), all.filtered), (4, Some(false)));
@@ -114,7 +114,7 @@ fn a_watcher_hears_of_topics_on_every_core() {
         assert_eq!(listed.topics, names);
         assert_eq!(listed.topics_hash.unwrap(), told.topics_hash);
     }
-    // Neither another name nor another namespace.
+    // A topic with a non-matching name or in another namespace causes no update.
     maker.producer(&mut world, &name("b"), 20);
     maker.producer(&mut world, "persistent://public/other/a", 21);
     watcher.expect_silence(&mut world);
@@ -288,7 +288,7 @@ fn a_watcher_with_look_ahead_hears_of_matching_topics_only() {
 
 #[test]
 fn a_pattern_that_takes_too_many_steps_is_left_to_the_client() {
-    // The second pattern goes back only once at the end of each repetition.
+    // The second pattern backtracks only once at the end of each repetition.
     for pattern in ["(?=a)(a|aa)+b", "((?=a*)a)*"].map(name) {
         let mut world = world();
         let mut watcher = Client::connect(&mut world, 0);

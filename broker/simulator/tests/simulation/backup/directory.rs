@@ -13,7 +13,8 @@ use vela_simulator::bucket::{Link, Store};
 
 pub(super) const SHARDS: u32 = 2;
 
-/// A file's identity is a random number and its kind; its version is its size.
+/// Returns a range of a file's bytes, derived from its identity. The identity is a random number
+/// and the file's kind; its version is its size.
 pub(super) fn content(file: &File, range: Range<u64>) -> Bytes {
     let word = |at: u64| (file.identity[0] ^ at).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let words = range.step_by(8).map(|at| word(at).to_le_bytes());
@@ -24,20 +25,20 @@ pub(super) fn content(file: &File, range: Range<u64>) -> Bytes {
 pub(super) struct Dir {
     binding: RefCell<Binding>,
     pub(super) format: Cell<Format>,
-    /// By shard and id. Those with runs are offloaded.
+    /// The files by shard and id. A file with `runs` (ranges of bucket objects) is offloaded.
     pub(super) files: RefCell<BTreeMap<(u32, u64), File>>,
     /// The file that grows in each shard.
     open: RefCell<BTreeMap<u32, u64>>,
     /// Whole files that the running broker has uploaded.
     pub(super) uploaded: RefCell<BTreeMap<(u32, u64), File>>,
     snapshot: RefCell<BTreeMap<(u32, u64), File>>,
-    /// Files that were not found whole when they were to leave the disk.
+    /// The files whose uploaded copy failed verification when they were to be removed from disk.
     pub(super) unverified: RefCell<Vec<(u32, u64)>>,
     pub(super) epoch: Cell<u64>,
     /// Blocks written so far, and their number at the end of each earlier epoch.
     blocks: Cell<u64>,
     seals: RefCell<BTreeMap<u64, u64>>,
-    /// The end of the ledger ids that were given out. It is all the metadata there is.
+    /// The upper bound of the ledger ids assigned so far. This is the model's only metadata.
     pub(super) ledger_end: Cell<u64>,
     /// The files of this shard cannot be read from this offset on.
     pub(super) unreadable: Cell<Option<(u32, u64)>>,
@@ -46,7 +47,7 @@ pub(super) struct Dir {
 }
 
 impl Dir {
-    /// The directory that a restore makes: all files stay in the bucket.
+    /// Builds the directory that a restore creates, in which all files remain in the bucket.
     pub(super) fn restored(restore: &Restore, binding: Binding) -> Self {
         let shards = (0..).zip(&restore.catalog.shards);
         let files = shards.flat_map(|(number, it)| {
@@ -85,7 +86,7 @@ impl Dir {
         files.values().flat_map(|it| it.runs.clone()).collect()
     }
 
-    /// A broker starts.
+    /// Simulates a broker start on the directory, which begins a new epoch.
     pub(super) fn open(&self) {
         (self.seals.borrow_mut()).insert(self.epoch.get(), self.blocks.get());
         self.epoch.update(|epoch| epoch + 1);
@@ -95,7 +96,7 @@ impl Dir {
         self.uploaded.take();
     }
 
-    /// The broker writes, drops or offloads a file.
+    /// Simulates the broker writing, deleting or offloading a random file.
     pub(super) fn work(&self, store: &Store) {
         let (shard, mut files) = (store.below(SHARDS.into()) as u32, self.files.borrow_mut());
         let (mut open, mut uploaded) = (self.open.borrow_mut(), self.uploaded.borrow_mut());
@@ -104,7 +105,7 @@ impl Dir {
             1..20 => store.below(40_000),
             _ => store.below(200),
         };
-        // The id of the last file is used again after that was dropped.
+        // The id of the last file is reused after that file is deleted.
         let id = files
             .keys()
             .rfind(|it| it.0 == shard)
@@ -141,7 +142,8 @@ pub(super) struct Broker {
     pub(super) link: Link,
 }
 
-/// The ids, identities and sizes of files. A snapshot has this as its manifest, so that a check needs no history.
+/// Lists the ids, identities and sizes of files. A snapshot uses this as its manifest, so that
+/// checks need no history.
 pub(super) fn summary<'a>(files: impl Iterator<Item = &'a File>) -> Bytes {
     let each = files.map(|it| format!("{} {:?} {};", it.id, it.identity, it.version));
     each.collect::<String>().into()

@@ -11,7 +11,7 @@ pub(super) fn names(runs: impl IntoIterator<Item = Run>) -> Vec<String> {
 }
 
 impl World {
-    /// Works until a file is offloaded and another one could be, and no request is late any more.
+    /// Runs until one file is offloaded, another could be, and no delayed request is outstanding.
     pub(super) fn settle(&mut self, dir: &Dir) {
         self.work(dir, 10);
         self.store.fault_one_in.set(0);
@@ -38,7 +38,7 @@ impl World {
             .clone()
     }
 
-    /// Deletes an object or damages its end, and returns what it had.
+    /// Deletes an object or corrupts its end, and returns its original content.
     fn lose(&mut self, name: &str, only_damage: bool) -> Bytes {
         self.has_losses = true;
         let mut objects = self.store.objects.borrow_mut();
@@ -62,7 +62,7 @@ impl World {
 
 #[test]
 fn each_lost_object_is_counted_once_and_is_uploaded_again_or_named() {
-    // In that seed three reads of a whole object fail, and the fourth is garbled.
+    // With the fixed seed, three reads of an intact object fail and the fourth is corrupted.
     for seed in seeds_with_fresh(8, &[18_194_282_178_708], 0) {
         println!("VELA_SIM_SEED={seed}");
         let (mut world, dir, _) = running(seed);

@@ -18,7 +18,7 @@ fn offloaded(seed: u64) -> (World, Rc<Dir>) {
 }
 
 impl World {
-    /// An empty prefix, at the same time.
+    /// Creates a second world with an empty bucket prefix and the same virtual time.
     fn beside(&self) -> Self {
         let mut world = Self::new(self.store.below(1 << 32));
         (world.url, world.started) = ("s3://bucket/new", self.started + 1000);
@@ -56,7 +56,8 @@ impl World {
         refusal(self.await_end(&outcome))
     }
 
-    /// A broker on the directory has all offloaded files here, and makes a whole backup.
+    /// Asserts that a broker on the directory finds all offloaded files under this prefix and
+    /// completes a backup.
     fn serves(&mut self, dir: &Rc<Dir>) {
         (self.owner, self.has_losses) = (Some(Rc::clone(dir)), false);
         self.check();

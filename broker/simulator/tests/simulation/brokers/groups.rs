@@ -42,7 +42,7 @@ fn member(cluster: &mut Brokers, at: usize, name: &str, share: &[u64]) -> Visito
     member
 }
 
-/// The one update that a member has got.
+/// Expects exactly one assignment update for a group member, and returns its segments.
 fn update(cluster: &mut Brokers, member: &mut Visitor) -> Vec<u64> {
     let update = member.expect(cluster, Type::ScalableTopicAssignmentUpdate);
     member.expect_silence(cluster);

@@ -1,4 +1,4 @@
-//! Lists of topics, their watchers and their limit, over all brokers.
+//! Tests topic lists, topic list watchers and the per-namespace topic limit across all brokers.
 
 use vela_engine::admin::TopicRequest;
 use vela_engine::admin::calls::WAIT_MS;
@@ -10,7 +10,7 @@ use vela_simulator::scenario::NAMESPACE;
 
 use super::{Visitor, cluster, producing};
 
-/// Longer than from one census to the next.
+/// A duration longer than the interval at which brokers poll each other for topic changes.
 const CENSUS_MS: u64 = 600;
 
 pub(super) fn watch(id: u64) -> vela_proto::BaseCommand {
@@ -87,7 +87,7 @@ fn a_watcher_hears_of_every_broker_and_nothing_of_moves_and_deaths() {
     spread(&mut cluster, "b");
     assert_eq!(told(&mut cluster, &mut watcher), (second, vec![]));
 
-    // One topic in the place of another leaves their number as it was.
+    // Replace one topic with another, which leaves the number of topics unchanged.
     let (other, shard) = cluster.topic_on(2, "ab");
     producing(&mut cluster, &other);
     cluster.worlds[2].expect_done(&first[2], TopicRequest::Delete { force: true });
@@ -104,7 +104,7 @@ fn a_watcher_hears_of_every_broker_and_nothing_of_moves_and_deaths() {
         "a namespace that has not changed is not listed"
     );
 
-    // Created just before its broker dies, and found at the heir.
+    // A topic that is created just before its broker dies is found on the broker that takes over.
     let (last, _) = cluster.topic_on(1, "ac");
     producing(&mut cluster, &last);
     cluster.kill(1);

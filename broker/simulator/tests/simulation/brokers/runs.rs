@@ -1,4 +1,5 @@
-//! Runs from a seed: shards move between brokers while producers publish and a watcher watches.
+//! Randomized tests in which shards move between brokers while producers publish and a topic list
+//! watcher is active.
 
 use std::collections::BTreeSet;
 
@@ -13,16 +14,16 @@ use super::{Visitor, cluster, lists, lookup};
 const TOPICS: usize = 4;
 const STEPS: usize = 6000;
 
-/// A producer without deduplication that does as the official clients do.
+/// A producer without deduplication that behaves like the official clients.
 struct Producer {
     topic: String,
-    /// Its connection to each broker.
+    /// The producer's connection to each broker.
     links: Vec<Client>,
-    /// The broker at which it is open.
+    /// The broker on which the producer is open.
     open_at: Option<usize>,
     sent: u64,
     receipts: u64,
-    /// Closes that named the next broker.
+    /// The number of CLOSE_PRODUCER commands that named the next broker.
     sent_on: u64,
 }
 
@@ -53,7 +54,7 @@ impl Producer {
         );
     }
 
-    /// True if anything had arrived.
+    /// Processes the frames received from all brokers. Returns `true` if there were any.
     fn listen(&mut self, cluster: &mut Brokers, rng: &mut Rng) -> bool {
         let mut any = false;
         for at in 0..3 {
@@ -85,7 +86,8 @@ impl Producer {
                 let url = command.close_producer.unwrap().assigned_broker_service_url;
                 match url {
                     Some(url) => self.open(cluster, &url),
-                    // The shard is back before this close has reached its session.
+                    // No URL is given if the shard has moved back before the close reached the
+                    // session, so do a lookup.
                     None => self.links[at].say(&mut cluster.worlds[at], &lookup(&self.topic, None)),
                 }
             }
@@ -112,7 +114,8 @@ impl Producer {
     }
 }
 
-/// The topics that a watcher has been told, each once. None is ever deleted.
+/// Returns the topics reported to a watcher, each of which must be reported once. No topic is ever
+/// deleted.
 fn watched(cluster: &mut Brokers, watcher: &Visitor) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     for incoming in cluster.worlds[watcher.at].take(watcher.client.peer) {
@@ -133,7 +136,8 @@ fn watched(cluster: &mut Brokers, watcher: &Visitor) -> BTreeSet<String> {
 fn run(seed: u64) -> (u64, u64) {
     let (mut cluster, mut rng) = (cluster(), Rng::new(seed));
     if seed % 2 == 1 {
-        // A move once lost the lookup that waited for the next owner of a shard.
+        // Move connections too: such a move must not lose a lookup that is waiting for a shard's
+        // next owner.
         for world in &mut cluster.worlds {
             world.move_connections_at_random(7, 3);
         }

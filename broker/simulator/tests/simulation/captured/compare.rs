@@ -1,5 +1,5 @@
-//! What an answer of the broker under test must have in common with the recorded one: everything but the two lists
-//! here.
+//! Compares a response of the broker under test with the recorded one. They must be equal, except
+//! for the values in `CHOSEN` and the deliberate differences in `DIFFERENCES`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,7 +123,7 @@ pub const DIFFERENCES: &[Difference] = &[
     },
 ];
 
-/// Every message id in an answer.
+/// Returns every message id in a response.
 fn ids(command: &mut BaseCommand) -> Vec<&mut MessageIdData> {
     let BaseCommand {
         send_receipt,
@@ -150,11 +150,11 @@ fn ids(command: &mut BaseCommand) -> Vec<&mut MessageIdData> {
 /// Maps the recorded broker's ids and names to Vela's, learned from the responses.
 #[derive(Default)]
 pub struct Names {
-    /// The other broker's ledgers, and ours.
+    /// Maps the recorded broker's ledger ids to Vela's.
     ledgers: BTreeMap<i64, i64>,
-    /// The other broker's producer names, and ours.
+    /// Maps the recorded broker's producer names to Vela's.
     producers: BTreeMap<String, String>,
-    /// The deliberate differences met, by [`Difference::what`].
+    /// The deliberate differences that have occurred, by [`Difference::what`].
     pub met: BTreeSet<&'static str>,
 }
 
@@ -188,7 +188,8 @@ impl Names {
         assert_eq!(known, ours, "one producer has two names");
     }
 
-    /// A recorded id as this broker knows it; ids that are no entry's mean the same everywhere.
+    /// Translates a recorded message id to Vela's. Special ids that name no entry are left
+    /// unchanged.
     pub fn translate(&self, id: &mut MessageIdData) {
         let ledger = id.ledger_id as i64;
         if ledger >= 0 {
@@ -206,7 +207,7 @@ impl Names {
             .clone();
     }
 
-    /// Vela does not send this recorded frame, which must be a deliberate difference.
+    /// Asserts that Vela's omission of a recorded frame is a listed deliberate difference.
     pub fn not_said(&mut self, recorded: &Wire) {
         let (mut theirs, mut nothing) = (recorded.command.clone(), BaseCommand::default());
         let difference = DIFFERENCES

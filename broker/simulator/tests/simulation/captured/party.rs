@@ -20,9 +20,9 @@ pub enum Class {
     Delivery,
     /// A response about a consumer that does not change the consumer.
     Answer,
-    /// Anything else: in order with everything.
+    /// Any other frame, which must keep its order relative to all frames.
     Change,
-    /// PING and PONG: in order among themselves.
+    /// PING and PONG, which must keep their order only relative to each other.
     KeepAlive,
 }
 
@@ -47,7 +47,7 @@ impl Class {
     }
 }
 
-/// The request that a command is or answers.
+/// Returns the request id of a request or response.
 pub fn request_id(command: &BaseCommand) -> Option<u64> {
     let c = command;
     [
@@ -72,7 +72,7 @@ pub fn request_id(command: &BaseCommand) -> Option<u64> {
     .next()
 }
 
-/// The party that a command of either side names.
+/// Returns the producer or consumer that a client's or broker's command refers to.
 pub fn named(command: &BaseCommand) -> Option<Party> {
     let c = command;
     let producer = [

@@ -18,10 +18,10 @@ pub enum Side {
     Broker,
 }
 
-/// One line.
+/// One line of a recording: a frame or the close of a connection.
 #[derive(Debug)]
 pub struct Line {
-    /// Counted from 1, as editors do.
+    /// The line number, starting at 1.
     pub number: usize,
     /// The connection, counted from 0 in order of opening.
     pub conn: usize,
@@ -33,11 +33,11 @@ pub struct Line {
 pub enum What {
     /// A frame, and when it was seen: milliseconds since the first one.
     Frame(Box<Wire>, u64),
-    /// That side ended its half of the connection.
+    /// The sender closed its half of the connection.
     Close,
 }
 
-/// One frame, taken apart.
+/// A parsed frame.
 #[derive(Clone, Debug)]
 pub struct Wire {
     pub command: BaseCommand,
@@ -76,7 +76,8 @@ impl Wire {
         }
     }
 
-    /// A command and what follows it: nothing, or an entry with a right checksum.
+    /// Builds a parsed frame from a command and the bytes after it, which must be empty or an entry
+    /// with a valid checksum.
     pub fn of(command: BaseCommand, rest: &[u8]) -> Wire {
         let content = (!rest.is_empty()).then(|| {
             let entry = Entry::parse(rest).expect("an entry behind the command");

@@ -27,18 +27,19 @@ use vela_simulator::{Peer, Step, World, WorldConfig};
 pub struct Needs {
     /// Partitioned topics and their partitions.
     pub partitioned: &'static [(&'static str, u32)],
-    /// Topics that a client not recorded has published one message each to.
+    /// Topics to each of which an unrecorded client has published one message.
     pub topics: &'static [&'static str],
-    /// That client's messages are published before the recording begins, and not only when they are awaited.
+    /// Whether the unrecorded client's messages are published before the recording begins, instead
+    /// of when they are awaited.
     pub published_before: bool,
-    /// The recording's PINGs are the keep-alive and must come; elsewhere they are the one that the deliberate
-    /// differences name.
+    /// Whether the recording's PINGs are keep-alive PINGs that Vela must send too. Otherwise they
+    /// are the PING listed among the deliberate differences.
     pub keep_alive: bool,
     /// Messages of the recording that its durable subscriptions have not acknowledged at its end.
     pub left: usize,
 }
 
-/// How the broker is run.
+/// The broker configuration for one replay.
 #[derive(Copy, Clone, Debug)]
 pub struct Setting {
     /// The core that takes each connection of the recording; the last one takes the client that is not recorded.
@@ -51,7 +52,7 @@ pub struct Setting {
     pub advertised: bool,
 }
 
-/// One frame of the broker that is not compared yet.
+/// A frame from the broker that has not been compared with the recording yet.
 struct Arrival {
     at: u64,
     wire: Wire,
@@ -65,7 +66,7 @@ struct Conn {
     compared: BTreeMap<Party, Vec<(Class, u64)>>,
     /// The party that sent each request.
     requests: BTreeMap<u64, Party>,
-    /// Topics of consumers.
+    /// The topic of each consumer, by consumer id.
     topics: BTreeMap<u64, String>,
 }
 
@@ -176,7 +177,7 @@ impl Replay {
         self.setting.cores.get(conn).copied().unwrap_or(last)
     }
 
-    /// Runs until idle, in the order that the setting specifies.
+    /// Runs until idle, in the step order that the replay's configuration specifies.
     fn run(&mut self) {
         loop {
             let mut steps = self.world.steps();
@@ -463,7 +464,7 @@ impl Replay {
                 }
                 return;
             }
-            // Timers of the two brokers are alike, not the same to the millisecond.
+            // The two brokers' timers are similar, but not equal to the millisecond.
             assert!(
                 waited < PATIENCE_MS,
                 "nothing came where this was recorded: {}",

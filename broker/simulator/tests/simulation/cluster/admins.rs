@@ -17,7 +17,7 @@ const LOCKED: &str = "locked";
 
 pub struct Admins {
     cluster: Rc<Cluster>,
-    /// The changes that were answered, each a key and its value.
+    /// The metadata changes that were confirmed to a client, each a key and its value.
     answered: RefCell<BTreeSet<(&'static str, u64)>>,
     pub is_ending: Cell<bool>,
 }
@@ -46,7 +46,7 @@ pub async fn ask(
     answer.await
 }
 
-/// The lowest value of a key that a core of the broker goes by.
+/// Returns the lowest value of a key that any core of the broker has applied.
 fn in_force(process: &Process, key: &str) -> u64 {
     let values = process
         .cores
@@ -82,7 +82,8 @@ impl Admins {
         }
     }
 
-    /// Each change has to follow the one before it in etcd, whatever its client is told.
+    /// Increments a counter key through a broker. Each change must build on the previous value in
+    /// etcd, whatever response its client gets.
     async fn increment(&self, process: &Process, key: &'static str) -> Option<()> {
         let servers = &self.cluster.servers;
         let lock = match key {
@@ -132,7 +133,8 @@ impl Admins {
         Some(())
     }
 
-    /// An etcd that was restored has every change that was answered. Its counts of changes go on from there.
+    /// Checks that a restored etcd has every confirmed change, and continues its version counts
+    /// from there.
     pub fn check_restored(&self, servers: &Servers) {
         let (mut etcd, answered) = (servers.etcd.borrow_mut(), self.answered.borrow());
         for key in [COMPARED, LOCKED] {
@@ -144,7 +146,8 @@ impl Admins {
         }
     }
 
-    /// At rest, all cores go by what etcd has, no change has replaced a later one, and the lock is free.
+    /// Checks the quiescent cluster: all cores have applied etcd's values, no change has
+    /// overwritten a later one, and the lock is free.
     pub fn check(&self) {
         let etcd = self.cluster.servers.etcd.borrow();
         for key in [COMPARED, LOCKED] {

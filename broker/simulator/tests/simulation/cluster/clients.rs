@@ -1,4 +1,5 @@
-//! A producer and two consumers for each topic. They follow lookups, and check all that they are told.
+//! A producer and two consumers for each topic. They follow lookups, and verify every response and
+//! message that they receive.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,16 +11,16 @@ use vela_simulator::cluster::{Cluster, Connection, Nothing, Servers};
 
 use super::opening::open;
 
-/// Ledger and entry.
+/// A message id: ledger id and entry id.
 type Id = (u64, u64);
 
 #[derive(Default)]
 struct Subscription {
     exists: bool,
-    /// The messages with a receipt that it was never sent.
+    /// The messages that have a receipt but were never delivered to this subscription.
     undelivered: BTreeSet<Id>,
     delivered: BTreeMap<Id, u64>,
-    /// The messages for which no ACK was sent, of those that were delivered.
+    /// The delivered messages for which no ACK was sent.
     unacked: BTreeSet<Id>,
     /// The messages whose ACK was answered.
     confirmed: BTreeSet<Id>,
@@ -27,9 +28,9 @@ struct Subscription {
 
 #[derive(Default)]
 struct Model {
-    /// The number in each message that a receipt or a delivery has named.
+    /// The payload number of each message id seen in a receipt or a delivery.
     contents: BTreeMap<Id, u64>,
-    /// Messages are numbered from 0 on.
+    /// The number of messages sent. Messages are numbered from 0.
     sent: u64,
     receipts: u64,
     last_receipt: Option<Id>,
@@ -46,7 +47,7 @@ impl Model {
     fn receipt(&mut self, id: Id, number: u64) {
         assert_eq!(number, self.receipts, "receipts are out of order");
         self.receipts += 1;
-        // Deduplication has dropped it.
+        // The message was dropped as a duplicate.
         if id.0 == u64::MAX {
             return;
         }
@@ -94,7 +95,8 @@ impl Topic {
         &self.cluster.servers
     }
 
-    /// How long a client stays with a broker that is silent. Some wait until it wakes up.
+    /// Returns how long a client waits for an unresponsive broker, in milliseconds. Some clients
+    /// wait long enough for a paused broker to resume.
     fn patience(&self) -> u64 {
         match self.is_ending.get() {
             true => 10_000,
@@ -118,7 +120,8 @@ impl Topic {
 
     fn next_message(&self) -> bytes::BytesMut {
         let (servers, mut model) = (self.servers(), self.model.borrow_mut());
-        // A sort leaves a long entry in its segment.
+        // Occasionally send a large entry, which a sort leaves in its log segment instead of
+        // copying it.
         let len = if servers.below(100) == 0 {
             34_000
         } else {
@@ -132,7 +135,8 @@ impl Topic {
         say::send(1, model.sent - 1, None, time, &payload)
     }
 
-    /// Publishes until the connection is of no use. Returns the address that the broker has assigned, if any.
+    /// Publishes until the connection fails or the producer is closed. Returns the address of the
+    /// next broker, if the old one named it.
     async fn publish(
         &self,
         connection: &Connection,
@@ -192,7 +196,8 @@ impl Topic {
         None
     }
 
-    /// Subscription 0 keeps up. The other one comes now and then, so that it reads from the bucket.
+    /// Runs one of the two consumers. Consumer 0 keeps up; the other connects only occasionally, so
+    /// that it reads from the bucket.
     async fn consume(self: Rc<Self>, which: usize) {
         let (servers, mut assigned) = (self.servers(), None);
         let subscribe = say::subscribe(&self.name, &format!("s{which}"), false, 1, 1);
@@ -210,7 +215,7 @@ impl Topic {
         }
     }
 
-    /// Takes up to so many messages, and acknowledges most of them.
+    /// Receives up to `most` messages, and acknowledges most of them.
     async fn receive(&self, connection: Connection, which: usize, mut most: u64) -> Option<String> {
         let (servers, patience) = (self.servers(), self.patience());
         let (mut acks, mut last) = (BTreeMap::<u64, Vec<Id>>::new(), None);
@@ -284,7 +289,7 @@ impl Topic {
         self.is_complete(0) && self.is_complete(1)
     }
 
-    /// Each consumer has got all messages in order. One that was sent again may be there again.
+    /// Checks that each consumer received all messages in order. A resent message may appear again.
     pub fn check_order(&self) {
         let is_once = self.is_calm || self.cluster.config.settings.policies.deduplication;
         for it in &self.model.borrow().subscriptions {

@@ -1,8 +1,9 @@
-//! The real control plane among all faults of a cluster.
+//! Tests the real control plane under all cluster faults.
 //!
-//! Admins make random calls on a few names through any broker, the leader's jobs run, and clients create
-//! the same names and publish. No receipt may be lost but by a deletion, no key may outlast its owner, no
-//! name may be of two kinds, and every intent must end.
+//! Admins make random calls on a few topic names through any broker, the leader's jobs run, and
+//! clients create the same topics and publish. No confirmed message may be lost except by a
+//! deletion, no metadata key may outlive its owner, no name may belong to two kinds of topic, and
+//! every intent (stored multi-step admin operation) must complete.
 
 mod calls;
 mod fences;
@@ -27,7 +28,7 @@ use super::{Counts, MINUTE, Run, STEPS, assert_is_found, run_all};
 
 const TENANT: &str = "t";
 const NAMESPACE: &str = "t/n";
-/// The kinds of intents, as they are stored.
+/// The stored names of the kinds of intents (multi-step admin operations).
 const INTENTS: [&str; 14] = [
     "Change",
     "CreateNamespace",
@@ -45,18 +46,19 @@ const INTENTS: [&str; 14] = [
     "Unsubscribe",
 ];
 
-/// How those that delete begin.
+/// The JSON prefixes of the stored admin operations that delete something.
 const DELETIONS: [&[u8]; 2] = [br#"{"call":{"Delete"#, br#"{"call":{"Scalable":{"Delete"#];
 
-/// What admins and clients share. It sees etcd as it is.
+/// The state shared by the simulated admins and clients. It reads etcd directly.
 struct Scene {
     cluster: Rc<Cluster>,
     names: Vec<TopicName>,
-    /// By base name: the deletions that may need no intent, begun and known to have ended.
+    /// By base topic name: how many deletions that may not store an intent have started, and how
+    /// many are known to have finished.
     single_deletions: RefCell<BTreeMap<String, [usize; 2]>>,
     receipts: RefCell<Vec<producers::Receipt>>,
     is_ending: Cell<bool>,
-    /// Admins and clients that have not ended.
+    /// The number of admin and client tasks that are still running.
     busy: Cell<usize>,
 }
 
@@ -112,7 +114,8 @@ impl Scene {
         Some(ScalableTopic::read(&value).unwrap())
     }
 
-    /// How many deletions have covered a name. `None` while one may be under way.
+    /// Returns how many deletions have affected a topic name, or `None` while one may be in
+    /// progress.
     fn deletions(&self, name: &TopicName) -> Option<usize> {
         let [mut count, ended] = self
             .single_deletions
@@ -130,7 +133,7 @@ impl Scene {
         (!is_under_way).then_some(count)
     }
 
-    /// Repeats something, with pauses of up to this time, until the run ends.
+    /// Repeats `work` with random pauses of up to `pause_ms`, until the run ends.
     fn repeat(self: &Rc<Self>, pause_ms: u64, work: impl AsyncFn(&Scene) + 'static) {
         let scene = Rc::clone(self);
         self.busy.update(|it| it + 1);
@@ -147,7 +150,8 @@ impl Scene {
     }
 }
 
-/// Half of the seeds have the scaler change layouts, and the others the admins.
+/// Returns the configuration for a seed. For half of the seeds the autoscaler changes the topic
+/// layouts; for the others the admins do.
 fn config(seed: u64, planted: Planted) -> ClusterConfig {
     let jobs = vela_config::Settings {
         force_delete_namespace_allowed: true,

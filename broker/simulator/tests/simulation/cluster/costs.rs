@@ -1,4 +1,5 @@
-//! What a steady producer waits for, and what its broker asks of the bucket and of etcd.
+//! Measures a steady producer's publish latency, and its broker's requests to the bucket and to
+//! etcd.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -15,10 +16,11 @@ use super::opening::open;
 use super::{MINUTE, Run, config};
 
 const BEAT_MS: u64 = 25;
-/// Enough for 50 s.
+/// Number of messages to publish; enough for 50 s.
 const MESSAGES: u64 = 2000;
 
-/// One broker with the default times and sizes, and a message at each beat, which nobody consumes.
+/// One broker with the default timings and sizes, and a producer that publishes one message per
+/// journal write interval (beat). There is no consumer.
 struct Steady {
     run: Run,
     /// How long each receipt took.
@@ -58,7 +60,8 @@ impl Steady {
         status(cluster, &cluster.processes().next().unwrap())
     }
 
-    /// For 10 s, the requests of one beat in so many take 800 ms. Returns the uploads for each 100 objects of the journal.
+    /// For 10 s, delays the bucket requests of one in `one_in` write intervals by 800 ms. Returns
+    /// the number of uploads per 100 journal objects.
     fn stall(&self, one_in: u64) -> u64 {
         let counts = || (self.status().journal_objects, self.route().uploads.get());
         let before = counts();

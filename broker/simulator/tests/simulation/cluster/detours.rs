@@ -25,7 +25,8 @@ pub fn database() -> DetourConfig {
     }
 }
 
-/// A cluster that switches all the time.
+/// Returns the configuration of a cluster whose journals constantly switch between the database and
+/// the bucket.
 pub fn config(seed: u64, planted: Planted) -> ClusterConfig {
     let (mut config, mut rng) = (super::config(seed, planted), Rng::new(seed));
     config.detour = Some(DetourConfig {
@@ -49,7 +50,7 @@ pub fn steady(seed: u64) -> ClusterConfig {
     config
 }
 
-/// Three brokers at rest, whose journals are in the database.
+/// Starts three brokers and waits until their journals are in the database.
 pub fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
     let (run, brokers) = start_with(seed, steady(seed));
     await_database(&run.cluster);
@@ -76,7 +77,7 @@ fn take_database_away(cluster: &Cluster, until: u64) {
     cluster.servers.store.open(DATABASE).away_until.set(until);
 }
 
-/// Now and then takes the database away, shortly before another fault strikes the machine.
+/// Occasionally makes the database unavailable shortly before another fault hits the machine.
 pub fn strike(run: &Run, machine: &Machine) {
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     match cluster.config.detour.as_ref().map(|_| servers.below(6)) {
@@ -97,7 +98,7 @@ fn rows(cluster: &Cluster, broker: BrokerId) -> Vec<u64> {
     places.filter(|it| it.0 == broker).map(|it| it.1).collect()
 }
 
-/// Sends one message after another for so long. Returns the time that each has taken, in rising order.
+/// Sends messages one at a time for `ms`. Returns their latencies in ascending order.
 pub fn send_for(cluster: &Rc<Cluster>, ms: u64) -> Vec<u64> {
     let mut times = try_sending(cluster, ms).expect("a send has failed");
     times.sort_unstable();
@@ -150,7 +151,8 @@ fn planned_moves_and_stops_fail_no_send_during_detours() {
     );
 }
 
-/// While a producer sends, its broker leaves the database, returns, and is taken over without hearing of it.
+/// While a producer is sending, its broker's journal leaves the database and returns, and the
+/// broker is then taken over without noticing.
 fn switch_and_fence(seed: u64, planted: Planted) {
     let (run, _) = start_with(
         seed,
@@ -340,7 +342,8 @@ fn journal_url_is_added_changed_and_removed_by_rolling_restarts() {
         let mut config = steady(seed);
         config.detour.as_mut().unwrap().url = "bucket".into();
         let (cluster, is_calm) = (Cluster::new(seed, config), false);
-        // The books know only of journals that begin in the storage, so the clients judge.
+        // The store checks support only journals that begin in the main bucket, so disable them and
+        // rely on the clients' checks.
         cluster.servers.books.borrow_mut().is_closed = true;
         let run = Run { cluster, is_calm };
         let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
@@ -390,7 +393,7 @@ fn a_broker_registers_after_an_error_of_etcd_though_the_former_journal_bucket_is
     let (machine, granted) = (&cluster.machines[0], servers.etcd.borrow().granted);
     machine.journal_url.replace(String::new());
     machine.down_until.set(0);
-    // The answer with its first lease is lost.
+    // Lose etcd's response that grants the broker's first lease.
     assert!((0..MINUTE).any(|_| {
         cluster.pass(1);
         servers.etcd.borrow().granted > granted

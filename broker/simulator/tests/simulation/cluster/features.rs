@@ -29,13 +29,13 @@ const INPUT: &str = "persistent://public/default/input";
 const COMPACTED: &str = "persistent://public/default/compacted";
 const DELAYED: &str = "persistent://public/default/delayed";
 const KEYS: u64 = 7;
-/// How long a client stays with a broker that is silent.
+/// How long a client waits for an unresponsive broker, in milliseconds.
 const PATIENCE_MS: u64 = 4000;
 
-/// Ledger and entry.
+/// A message id: ledger id and entry id.
 type Id = (u64, u64);
 
-/// The payload of an output.
+/// The payload of a message that a worker writes to an output topic.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Output {
     input: u64,
@@ -48,7 +48,7 @@ impl Output {
         self.input % KEYS
     }
 
-    /// Padded, so that caches overflow.
+    /// Formats the payload, padded so that caches overflow.
     fn text(&self) -> String {
         let Self { input, txn, due_ms } = self;
         format!("{input} {} {} {due_ms:300}", txn.0, txn.1)
@@ -67,27 +67,28 @@ impl Output {
 
 type Outputs = BTreeMap<Id, Output>;
 
-/// What the clients have done and were told.
+/// The record of the clients' actions and of the responses that they received.
 #[derive(Default)]
 struct Model {
     inputs: u64,
     opened: BTreeSet<Txn>,
     /// The transactions whose commit was sent and not refused.
     committing: BTreeSet<Txn>,
-    /// The outputs whose commit was answered, by input.
+    /// The output messages whose transaction commit was confirmed, by input number.
     committed: BTreeMap<u64, Output>,
-    /// What the subscription of each topic of outputs was sent.
+    /// The messages delivered to the subscription of each output topic.
     delivered: BTreeMap<&'static str, Outputs>,
-    /// What each reader of the compacted view has got up to the last message id.
+    /// The messages that each reader of the compacted view received, up to the last message id.
     tables: Vec<Outputs>,
 }
 
 struct Pipeline {
     cluster: Rc<Cluster>,
     model: RefCell<Model>,
-    /// Only planned moves happen.
+    /// Whether the run has only planned shard moves and no faults.
     is_calm: bool,
-    /// There are no new inputs, and no transaction is given up on purpose.
+    /// Whether the run is winding down: there are no new inputs, and no transaction is abandoned on
+    /// purpose.
     is_ending: Cell<bool>,
 }
 
@@ -147,7 +148,7 @@ impl Pipeline {
         cluster.spawn(readers::keep_reading(Rc::clone(&self)));
     }
 
-    /// Inputs, commits, and the outputs that each topic has delivered.
+    /// Returns the numbers of inputs, of committed outputs, and of outputs delivered by each topic.
     fn progress(&self) -> [usize; 4] {
         let model = self.model.borrow();
         let delivered = |topic| model.delivered.get(topic).map_or(0, Outputs::len);
@@ -275,7 +276,8 @@ fn each_input_gives_one_compacted_and_one_delayed_output_through_restores() {
     run_all(2, |seed| run(seed, false, step), &["commits", "restores"]);
 }
 
-/// To a client and to a topic, a transaction that its coordinator does not know is aborted.
+/// Clients and topics treat a transaction that its coordinator does not know as aborted, so a
+/// replaced coordinator must not give that answer.
 #[test]
 fn a_coordinator_that_was_taken_over_denies_no_later_transaction() {
     for (is_used, is_topic) in [(true, true), (true, false), (false, true), (false, false)] {

@@ -14,7 +14,8 @@ use super::membership::status;
 use super::rollbacks::{Snapshot, keep_down};
 use super::{MINUTE, Run};
 
-/// No round comes by itself. The stores lose what they have confirmed, so only the clients judge.
+/// Starts a cluster in which no upload round starts automatically. The stores will lose confirmed
+/// data, so only the clients' checks are active.
 fn start(seed: u64) -> Run {
     println!("VELA_SIM_SEED={seed}");
     let mut config = steady(seed);
@@ -90,7 +91,8 @@ fn a_broker_notices_lost_rows_with_its_next_one_and_uploads_their_blocks() {
     }
 }
 
-/// Metadata and rows lose their last seconds. Returns a broker that has confirmed messages in them.
+/// Rolls the database back, so that metadata and journal rows lose their last seconds. Returns a
+/// broker that confirmed messages in that time.
 fn set_back(cluster: &Rc<Cluster>) -> Rc<Process> {
     let (servers, rows) = (
         &cluster.servers,
@@ -131,7 +133,8 @@ fn brokers_upload_before_they_stop_so_that_a_restore_loses_nothing() {
     }
 }
 
-/// That is why no broker runs the restore by itself: it cannot tell a slow peer from a dead one.
+/// Shows why brokers never run a restore automatically: a broker cannot tell a slow peer from a
+/// dead one.
 #[test]
 fn a_restore_before_all_brokers_have_stopped_loses_what_a_slow_one_has_in_memory() {
     for waits in [true, false] {

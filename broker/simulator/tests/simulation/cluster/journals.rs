@@ -41,7 +41,7 @@ fn watched<T: 'static>(
     found.expect("a call never ends")
 }
 
-/// Whether a change of metadata is answered as done.
+/// Changes a metadata key through a broker, and returns whether the change was confirmed.
 pub fn change(cluster: &Cluster, broker: &Rc<Process>, key: &str, value: Option<Bytes>) -> bool {
     outcome(cluster, request(broker, key, value))
 }
@@ -116,7 +116,8 @@ fn spoil(objects: &mut Objects, name: &str, is_damaged: bool) -> Bytes {
     whole
 }
 
-/// Loses and damages each object in turn. Returns those whose loss costs blocks without being noticed.
+/// Deletes and corrupts each journal object in turn. Returns the objects whose loss drops blocks
+/// without being detected.
 fn unnoticed(cluster: &Cluster, broker: BrokerId) -> Vec<String> {
     let record = cluster.servers.journal_record(broker).unwrap();
     let mut all = journal(cluster, broker, record.first);
@@ -164,7 +165,8 @@ fn the_loss_of_any_object_is_noticed_from_a_second_after_it_was_written() {
     }
 }
 
-/// Spoils an object of a dead broker, and puts it back when the others have waited for it.
+/// Deletes or corrupts a journal object of a dead broker, asserts that the takeover waits for it,
+/// and then restores it.
 pub fn assert_waits_for(cluster: &Cluster, dead: BrokerId, number: u64, is_damaged: bool) {
     let (servers, name) = (&cluster.servers, journal_name(dead, number));
     let first = servers.journal_record(dead).unwrap().first;
@@ -200,7 +202,7 @@ fn the_shards_of_a_journal_with_a_gap_wait_until_the_object_is_back() {
         let (run, _) = start(seed);
         let (cluster, servers, topics) = (&run.cluster, &run.cluster.servers, load(&run.cluster));
         cluster.pass(4000 + servers.below(2000));
-        // An idle journal is one object with manifests.
+        // The journal of an idle broker is a single object that contains the shard manifests.
         if seed % 4 == 0 {
             assert_all_delivered(&run, &topics);
             cluster.pass(10_000);
@@ -239,7 +241,8 @@ impl Archive {
         }
     }
 
-    /// A change can take long enough for the leader to delete the object that has it.
+    /// Changes a metadata key and archives journal objects meanwhile, because the leader may delete
+    /// the object with the change before the call returns.
     fn change(&mut self, cluster: &Cluster, broker: &Rc<Process>, key: &str, value: Option<Bytes>) {
         let call = request(broker, key, value);
         assert!(watched(cluster, call, || self.update(cluster)));
@@ -359,7 +362,7 @@ fn a_lost_change_of_metadata_is_missing_until_another_journal_supplies_it() {
 fn a_full_journal_takes_changes_of_metadata() {
     let (run, brokers) = start(0);
     let (cluster, _topics) = (&run.cluster, load(&run.cluster));
-    // No round ends without the thread that uploads.
+    // Pause the upload thread, so that no upload round can finish.
     for broker in &brokers {
         broker.threads[2].pause(&cluster.servers, 10 * MINUTE);
     }

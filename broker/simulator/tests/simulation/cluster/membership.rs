@@ -1,4 +1,5 @@
-//! Which troubles end a broker and which do not, who gets shards, and what is reported.
+//! Tests which failures terminate a broker and which do not, which brokers get shards, and what is
+//! reported.
 
 use std::rc::Rc;
 
@@ -11,7 +12,7 @@ use super::clients::Topic;
 use super::journals::outcome;
 use super::{MINUTE, Run, config};
 
-/// Three brokers at rest with a shard each, and their processes by age.
+/// Starts three brokers with one shard each, and returns their processes, oldest first.
 pub fn start(seed: u64) -> (Run, Vec<Rc<Process>>) {
     start_with(seed, config(seed, Planted::None))
 }
@@ -66,7 +67,8 @@ fn an_outage_of_the_bucket_for_all_ends_no_broker() {
         let (cluster, servers) = (&run.cluster, &run.cluster.servers);
         let topic = Topic::start(cluster, seed, false);
         cluster.pass(2000);
-        // The leases end 10 s after one another. A bucket that returns just then looks as if it had been there for the others.
+        // The leases expire at intervals of 10 s. Avoid ending the outage just then, when it would
+        // look as if only one broker had been cut off.
         let ms = 14_000 + 10_000 * servers.below(3) + servers.below(3000);
         servers.store.away_until.set(servers.now() + ms);
         cluster.pass(ms);
@@ -146,7 +148,7 @@ fn a_take_over_keeps_the_journal_of_a_shard_whose_record_is_missing() {
     run.await_owners();
 }
 
-/// All other brokers find that this one's port refuses connections.
+/// Makes all other brokers observe that `broker`'s port refuses connections.
 pub fn refuse(cluster: &Cluster, broker: &Process) {
     for other in cluster.processes().filter(|it| it.name != broker.name) {
         other.handle().note_refusal(broker.id.get(), true);

@@ -47,7 +47,8 @@ pub async fn connect_any(cluster: &Cluster) -> Option<Connection> {
     .await
 }
 
-/// Opens a producer or a consumer: at the broker that it was sent to, or else where any broker says.
+/// Opens a producer or a consumer, on the `assigned` broker if there is one, or else on the broker
+/// that a lookup returns.
 pub async fn open(
     cluster: &Cluster,
     topic: &str,
@@ -62,7 +63,7 @@ pub async fn open(
     }
 }
 
-/// One attempt at that.
+/// Makes one attempt to open a producer or a consumer.
 pub async fn try_open(
     cluster: &Cluster,
     topic: &str,

@@ -1,4 +1,4 @@
-//! Holds an operator's command still while the cluster goes on.
+//! Pauses an operator's command while the cluster keeps running.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -9,8 +9,8 @@ use vela_simulator::cluster::Cluster;
 
 use super::MINUTE;
 
-/// Runs `work`, and holds it after so many waits for as long as `meanwhile` takes. Returns the results of both, or `None`
-/// if `work` ends sooner.
+/// Runs `work`, and pauses it at its `waits`-th await while `meanwhile` runs. Returns the results
+/// of both, or `None` if `work` finishes sooner.
 pub fn with_pause<T: 'static, U>(
     cluster: &Cluster,
     work: impl Future<Output = T> + 'static,

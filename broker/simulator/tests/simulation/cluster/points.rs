@@ -1,5 +1,5 @@
-//! Restore points: what they cost, what is deleted when, and what happens to objects that are lost. The judge checks in
-//! every run that each kept point loads.
+//! Restore points: their cost, what is deleted when, and the handling of lost objects. In every
+//! run, the invariant checks verify that each retained restore point loads.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -89,7 +89,8 @@ fn assert_has_metadata(cluster: &Cluster) {
     assert!(stored.eq(keys.filter_map(|(key, it)| Some((key.strip_prefix("meta/")?, &it.bytes)))));
 }
 
-/// No object outlives a few periods, unless it is needed. So the bucket's size follows the load, and not the time.
+/// No unneeded object outlives a few retention periods, so the bucket's size depends on the load
+/// and not on elapsed time.
 #[test]
 fn under_load_with_kills_and_stops_the_bucket_stops_growing() {
     for seed in seeds(2) {

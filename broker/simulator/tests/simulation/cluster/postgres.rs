@@ -39,7 +39,8 @@ pub(super) fn start(seed: u64, planted: Planted, latency_ms: u64) -> Run {
         is_calm: false,
     };
     run.cluster.servers.use_postgres(5);
-    // The store may lose what it has confirmed, so only the clients judge.
+    // The store may lose confirmed changes, so disable the store checks and rely on the clients'
+    // checks.
     run.cluster.servers.books.borrow_mut().is_closed = true;
     run.cluster.pass(10_000);
     run.await_owners();
@@ -54,7 +55,8 @@ fn create(key: String) -> MetadataRequest {
     }
 }
 
-/// Moves, stops, kills and changes are under way when a standby is promoted. Brokers lose and find the database at different times.
+/// Promotes a standby while shard moves, stops, kills and metadata changes are in progress. Brokers
+/// lose and regain the database at different times.
 fn fail_over(run: &Run, lost: u64) {
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     for number in 0..=servers.below(2) {

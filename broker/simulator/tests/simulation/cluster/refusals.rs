@@ -1,4 +1,5 @@
-//! No broker refuses for good what the metadata store allows, however far its own copy lags.
+//! No broker permanently rejects a request that the metadata store allows, however far its own copy
+//! of the metadata lags.
 
 use std::rc::Rc;
 
@@ -87,7 +88,8 @@ async fn connect_for(cluster: &Cluster, request: &BaseCommand) -> Connection {
     connect(cluster, found.broker_service_url()).await.unwrap()
 }
 
-/// Returns as soon as the store has the change. The brokers poll later.
+/// Writes a metadata key and returns as soon as the store has the change, before the brokers have
+/// polled for it.
 async fn store(cluster: &Cluster, key: &str, value: &'static str) {
     let (broker, stored) = (
         cluster.any_machine().process().unwrap(),

@@ -31,7 +31,7 @@ use super::{MINUTE, Run, config, detours};
 const SHARDS: u32 = 2;
 const MESSAGES: u64 = 60;
 
-/// The number in each message of a topic.
+/// The payload number of each message of a topic, by position.
 type Messages = BTreeMap<Position, u64>;
 
 fn finish<T: 'static>(run: &Run, work: impl Future<Output = T> + 'static) -> T {
@@ -141,7 +141,8 @@ fn start(run: &Run) {
     run.await_owners();
 }
 
-/// It has tables, segments after its checkpoints, fences, and messages that only a journal has.
+/// The undamaged cluster that tests copy. It has tables, log segments after its checkpoints,
+/// journal fences, and messages that exist only in a journal.
 struct Original {
     seed: u64,
     run: Run,
@@ -182,7 +183,8 @@ impl Original {
         self.run.cluster.servers.store.objects.borrow().clone()
     }
 
-    /// The name and the bytes of the object of this kind that has a message of shard 0.
+    /// Returns the name and bytes of the object of this kind that contains message `number` of
+    /// shard 0.
     fn holder(&self, kind: &str, number: u64) -> (String, Bytes) {
         let mut objects = self.objects().into_iter();
         objects
@@ -212,7 +214,8 @@ impl Original {
         run
     }
 
-    /// Checks that new ids are higher, and that only messages of the `lost` bytes are missing. Returns those.
+    /// Checks that new message ids are higher than old ones, and that only messages contained in
+    /// the `lost` bytes are missing. Returns the missing messages.
     fn missing(&self, run: &Run, lost: &[u8]) -> Vec<(u32, Position)> {
         start(run);
         let mut missing = Vec::new();
@@ -266,7 +269,8 @@ fn harm(run: &Run, name: &str, how: Harm) {
     objects.insert(name.into(), bytes.into());
 }
 
-/// Brokers start before the harm, after it, or after the repair. Returns whether the check has found damage.
+/// Damages an object and repairs the cluster. `moment` selects whether brokers start before the
+/// damage, after it, or after the repair. Returns whether `vela check` found the damage.
 fn try_object(original: &Original, (name, bytes): (&str, &[u8]), how: Harm, moment: u64) -> bool {
     let run = &original.copy();
     if moment == 0 && name != "cluster" {
@@ -295,7 +299,8 @@ fn try_object(original: &Original, (name, bytes): (&str, &[u8]), how: Harm, mome
         );
         let findings = check(run);
         if findings.is_sound() {
-            // The owner has replaced the object. Restore points follow once it has told etcd.
+            // The shard's owner has replaced the object. Wait for restore points to follow, once
+            // the owner has updated etcd.
             run.cluster.pass(MINUTE);
         }
         mend(run, findings);
@@ -330,7 +335,7 @@ fn each_lost_or_damaged_object_is_harmless_or_is_named_and_costs_only_its_messag
             if place.is_some_and(is_old) && servers.below(16) > 0 {
                 continue;
             }
-            // Nothing tells of the last object of a journal.
+            // The loss of a journal's last object cannot be detected.
             let is_last =
                 place.is_some_and(|(id, n)| !objects.contains_key(&journal_name(id, n + 1)));
             let first = servers.below(3);
@@ -345,7 +350,7 @@ fn each_lost_or_damaged_object_is_harmless_or_is_named_and_costs_only_its_messag
                 named.extend(try_object(&original, (name, bytes), how, moment % 3).then_some(name));
             }
         }
-        // Other seeds may lack a kind.
+        // With other seeds, some kinds of objects may not exist.
         for kind in [
             "cluster",
             "journal/",
@@ -394,7 +399,8 @@ fn a_check_beside_busy_and_dying_brokers_finds_nothing() {
     }
 }
 
-/// Until it goes on, a paused repair is the same as a killed one.
+/// Until it resumes, a paused repair is indistinguishable from a killed one, so this covers both
+/// cases.
 #[test]
 fn a_repair_that_is_paused_at_any_step_and_overtaken_does_no_harm() {
     let original = Original::new(0);

@@ -39,7 +39,7 @@ fn assert_whole(restored: &Restored) {
     );
 }
 
-/// The bucket as it is now has all that was confirmed.
+/// Checks that a restore from the bucket's current contents recovers everything that was confirmed.
 pub(super) fn check_remains(cluster: &Cluster, admins: &Admins) {
     let (servers, remains) = (&cluster.servers, Remains::of(&cluster.servers));
     if names(servers, "points/").is_empty() {
@@ -52,7 +52,8 @@ pub(super) fn check_remains(cluster: &Cluster, admins: &Admins) {
     admins.check_restored(&remains.0);
 }
 
-/// Runs the command for each etcd at once. Each run is killed after it has waited so often, and then has no outcome.
+/// Runs `vela restore` into all `spares` concurrently. Each run is killed after `waits` awaits, and
+/// then has no outcome.
 fn command(cluster: &Cluster, spares: &[Spare], force: bool, waits: u64) -> Vec<Option<Outcome>> {
     let outcomes = Rc::new(RefCell::new(vec![None; spares.len()]));
     for (place, spare) in spares.iter().cloned().enumerate() {
@@ -91,7 +92,8 @@ fn is_current(servers: &Servers, spare: &Spare) -> bool {
     record.is_some_and(|it| it.generation == names(servers, "generations/").len() as u64)
 }
 
-/// Replaces etcd by a restored one. Brokers die, sleep through it or go on, and the old etcd may serve them meanwhile.
+/// Replaces etcd with a restored one. Brokers are killed, paused or keep running, and the old etcd
+/// may still serve them meanwhile.
 pub(super) fn lose_etcd(run: &Run) {
     let (cluster, servers) = (&run.cluster, &run.cluster.servers);
     assert!(cluster.pass_until(10 * MINUTE, || !names(servers, "points/").is_empty()));
@@ -130,7 +132,7 @@ pub(super) fn lose_etcd(run: &Run) {
                 Some(Err(_)) => servers.count("failed restores"),
             }
         }
-        // The old cluster has time to do harm.
+        // Give the old cluster time to interfere.
         cluster.pass(run.duration());
         done.filter(|(_, spare)| is_current(servers, spare))
     };
@@ -233,7 +235,7 @@ fn a_restore_finds_the_journals_at_each_step_from_a_journal_bucket_to_a_database
     config.detour.as_mut().unwrap().url = "express".into();
     let (run, topics, admins) = start_with(0, config);
     let cluster = &run.cluster;
-    // The books know no journal bucket.
+    // The store checks do not support a separate journal bucket, so disable them.
     cluster.servers.books.borrow_mut().is_closed = true;
     for machine in &cluster.machines {
         run.await_owners();
@@ -271,7 +273,7 @@ fn the_bucket_has_everything_at_each_moment_of_the_first_start_and_of_a_clean_st
     }
 }
 
-/// Whether a later object says that this one of a journal was committed.
+/// Returns whether a later journal object records that this object was committed.
 fn is_attested(servers: &Servers, name: &str) -> bool {
     let (_, number) = parse_journal_name(name).unwrap();
     let read =
@@ -358,7 +360,8 @@ fn a_refused_restore_fences_no_broker() {
     assert!(names(servers, "generations/").is_empty() && brokers.iter().all(|it| !it.is_dead()));
 }
 
-/// Wherever its start has stood still: the restore may not know of it, and the old etcd knows of no restore.
+/// The broker's start is paused at varying points. The restore may not know about the broker, and
+/// the old etcd does not know about the restore.
 #[test]
 fn a_broker_that_starts_on_the_old_etcd_during_a_restore_confirms_nothing() {
     for moment in 0..20 {
@@ -385,7 +388,8 @@ fn a_broker_that_starts_on_the_old_etcd_during_a_restore_confirms_nothing() {
     }
 }
 
-/// Pauses a restore at each of its first steps, and ever less often later. Returns the errors, with their steps.
+/// Pauses a restore at each of its first steps, and at increasing intervals after that. Returns the
+/// errors with their step numbers.
 fn errors_after_pauses(meanwhile: fn(&Run)) -> Vec<(u64, String)> {
     let mut errors = Vec::new();
     for waits in std::iter::successors(Some(1), |it| Some(it + 1 + it / 30)) {

@@ -27,7 +27,8 @@ impl Snapshot {
         Self { keys, revision }
     }
 
-    /// `bumps`: as with `--bump-revision`, or in an etcd that others write to.
+    /// Rolls etcd back to this snapshot. With `bumps`, the revision keeps increasing, as with
+    /// `--bump-revision` or in an etcd that others write to.
     pub fn restore(&self, cluster: &Cluster, bumps: bool) {
         let mut etcd = cluster.servers.etcd.borrow_mut();
         etcd.keys.clone_from(&self.keys);
@@ -42,7 +43,8 @@ impl Snapshot {
     }
 }
 
-/// Whether a start on the machine of this broker is refused, with the command that helps.
+/// Returns whether starting a broker on this broker's machine fails with an error that names the
+/// command to fix it.
 fn is_refused(cluster: &Cluster, broker: &Process) -> bool {
     let (link, record, metadata) = (broker.link.clone(), ClusterRecord::default(), Vec::new());
     let found = outcome(cluster, async move {
@@ -106,7 +108,7 @@ fn a_start_refuses_each_earlier_revision_of_etcd_that_would_lose_anything() {
 #[test]
 fn running_brokers_end_before_they_change_an_etcd_that_has_gone_back() {
     for seed in seeds(8) {
-        // No point follows the snapshot, and none expires.
+        // Ensure that no restore point is written after the snapshot, and that none expires.
         let mut config = config(seed, Planted::None);
         (config.points.interval_ms, config.points.retention_ms) = (60 * MINUTE, 600 * MINUTE);
         let (run, brokers) = start_with(seed, config);
@@ -120,11 +122,11 @@ fn running_brokers_end_before_they_change_an_etcd_that_has_gone_back() {
         };
         assert!(change(cluster, &brokers[0], "key", Some(Bytes::new())));
         keep_down(cluster);
-        // A request that is under way dies with the old etcd.
+        // Wait for the requests in flight, which in reality would be lost with the old etcd.
         while servers.last_effect.get() > servers.now() {
             cluster.pass(1);
         }
-        // Behind a proxy no connection breaks.
+        // Break the connections for only some seeds, because behind a proxy they would survive.
         if seed % 4 < 2 {
             servers.take_etcd_away(1, true);
         }

@@ -1,4 +1,5 @@
-//! A bucket that is slow or briefly wrong is not taken for dead, and one that takes no writes is.
+//! A bucket that is slow or briefly returns errors is not treated as dead, but one that accepts no
+//! writes is.
 
 use std::rc::Rc;
 
@@ -11,7 +12,8 @@ use super::clients::Topic;
 use super::journals::assert_all_delivered;
 use super::{MINUTE, Run, config};
 
-/// Now and then adds such trouble to another fault of a machine. Slowness and throttling last until its next one.
+/// Occasionally adds bucket slowness or errors to another fault on a machine. Slowness and
+/// throttling last until the machine's next fault.
 pub(super) fn strike(servers: &Servers, cuts: &Cuts, until: u64) {
     let route = &cuts.route;
     route.heal();
@@ -26,7 +28,8 @@ pub(super) fn strike(servers: &Servers, cuts: &Cuts, until: u64) {
     }
 }
 
-/// Makes trouble for the owner of a busy shard, and checks that every message arrives afterwards.
+/// Applies `trouble` to the owner of a busy shard, and checks that every message is delivered
+/// afterwards.
 fn with_traffic(trouble: impl Fn(&Cluster, &Route)) {
     for seed in seeds(3) {
         println!("VELA_SIM_SEED={seed}");
@@ -121,7 +124,8 @@ fn passing_404s_damage_nothing_in_reads_jobs_and_a_take_over() {
     });
 }
 
-/// One in 120 requests fails at each of its attempts, so hardly any pass over the journal gets to its end.
+/// One in 120 requests fails on all of its retries, so almost no pass over the journal completes
+/// without an error.
 #[test]
 fn a_takeover_of_a_long_journal_ends_while_the_bucket_throttles() {
     for seed in seeds(3) {

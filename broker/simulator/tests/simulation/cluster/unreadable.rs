@@ -1,4 +1,5 @@
-//! Objects of a shard that are damaged or lost: what its owner still serves, and how a shard waits that cannot be loaded.
+//! Damaged or lost objects of a shard: what its owner still serves, and how a shard that cannot be
+//! loaded waits.
 
 use std::rc::Rc;
 
@@ -107,7 +108,8 @@ impl Site {
         })
     }
 
-    /// Changes or loses the segment that has message 5, which is at the given offset. Returns the messages that it had.
+    /// Corrupts or deletes the log segment that contains message 5. `change` gets its bytes and
+    /// that message's offset. Returns the messages in the segment.
     fn alter(&self, change: impl FnOnce(Vec<u8>, usize) -> Option<Vec<u8>>) -> Vec<u64> {
         let servers = &self.0.cluster.servers;
         let objects = servers.store.objects.borrow();
@@ -141,7 +143,7 @@ fn without(lost: &[u64]) -> Vec<u64> {
     (0..MESSAGES).filter(|it| !lost.contains(it)).collect()
 }
 
-/// Where the header of the block with this byte begins.
+/// Returns the offset of the header of the block that contains byte `at`.
 fn header(bytes: &[u8], at: usize) -> usize {
     bytes[..at]
         .windows(4)

@@ -1,4 +1,5 @@
-//! A cluster gets a newer format. A broker stands in for an earlier version by what it leaves in the stores.
+//! Upgrades of a cluster's storage format. An older broker version is simulated by rewriting what a
+//! broker has stored.
 
 use std::rc::Rc;
 
@@ -70,7 +71,8 @@ fn format(cluster: &Cluster) -> u32 {
     record(cluster).unwrap().format
 }
 
-/// Neither point that a restore may begin with is behind what the brokers write.
+/// Checks that neither of the restore points that a restore may start from has an older format than
+/// the brokers write.
 fn check_points(cluster: &Cluster) {
     let objects = cluster.servers.store.objects.borrow();
     let points = objects
@@ -85,7 +87,8 @@ fn check_points(cluster: &Cluster) {
     }
 }
 
-/// One step of a random run. From some step on the operator `wants` the newest format.
+/// Performs one upgrade step of a randomized run. `wants` says whether the operator has asked for
+/// the newest format.
 pub(super) fn step(cluster: &Rc<Cluster>, wants: bool) {
     let Some(record) = record(cluster) else {
         return;
@@ -147,7 +150,7 @@ fn an_upgrade_without_the_bucket_is_completed_by_a_later_leader() {
     check_points(cluster);
 }
 
-/// Leaves a journal's record only the fields of the cluster's format.
+/// Rewrites a journal's etcd record to contain only the fields of the cluster's current format.
 fn outdate_record(cluster: &Cluster, broker: BrokerId) {
     let (servers, key) = (Rc::clone(&cluster.servers), key(JOURNALS, broker));
     let whole = servers.journal_record(broker).unwrap();
@@ -171,7 +174,7 @@ fn outdate_record(cluster: &Cluster, broker: BrokerId) {
     assert!(outcome(cluster, commit).unwrap().is_some());
 }
 
-/// The same for its objects.
+/// Rewrites a journal's objects to contain only the fields of the cluster's current format.
 fn outdate_objects(cluster: &Cluster, broker: BrokerId) {
     for (name, stored) in journal(cluster, broker, 0) {
         let JournalObject {
@@ -203,7 +206,7 @@ fn await_automatic_format(cluster: &Cluster) {
             && cluster.processes().all(|it| keeps_files(it.id.get()))
     };
     assert!(cluster.pass_until(MINUTE, is_done));
-    // A broker of format 1 registers only if this is a number, or does not exist.
+    // A broker of format 1 can register only if the `starts` key is a number or does not exist.
     let starts = cluster.servers.etcd.borrow().keys["starts"].bytes.clone();
     assert!(
         std::str::from_utf8(&starts)
@@ -288,7 +291,7 @@ fn no_journal_takes_a_detour_beside_a_broker_of_format_2() {
         earlier.kill();
     }
     await_automatic_format(cluster);
-    // Neither can a broker of format 2 register.
+    // A broker of format 2 cannot register either.
     assert!(
         !servers.etcd.borrow().keys["starts"]
             .bytes
@@ -330,7 +333,8 @@ fn running_shards_write_the_new_format_when_the_last_broker_of_format_3_has_gone
 
 const JOBS: &str = "persistent://public/default/jobs";
 
-/// A new consumer gets the first message of [`JOBS`], and rejects it. Returns the count that it came with.
+/// Receives the first message of [`JOBS`] with a new consumer, and negatively acknowledges it.
+/// Returns its redelivery count.
 async fn reject(cluster: Rc<Cluster>) -> u32 {
     let subscribe = say::subscribe_command(say::subscribe(JOBS, "s", true, 1, 1));
     let consumer = open(&cluster, JOBS, None, &subscribe).await;

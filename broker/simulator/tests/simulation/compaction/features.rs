@@ -1,5 +1,6 @@
-//! Other features on a compacted topic. The backlog is a part of the log; the view is taken from a subscription only by
-//! its consumer's acknowledgments, a seek, or clearing the backlog.
+//! Other features on a compacted topic. The backlog is part of the log, whereas a subscription
+//! loses access to the compacted view only through its consumer's acknowledgments, a seek, or
+//! clearing the backlog.
 
 use vela_engine::admin::{CursorTarget, QuotaKind};
 use vela_log::Position;
@@ -9,7 +10,7 @@ use crate::quotas::quota;
 
 const KEYS: [&str; 5] = ["a=1", "b=1", "c=1", "d=1", "e=1"];
 
-/// What empties a backlog without the consumer.
+/// A way to empty a backlog without the consumer's acknowledgments.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 enum Drain {
     Ttl,
@@ -259,7 +260,8 @@ fn the_last_message_id_agrees_with_what_is_left_to_read() {
     let (last, mark_delete) = table.last_message_id();
     assert!(last == end && mark_delete < table.position_of("a=1"));
     table.close();
-    // A client with an inclusive start finds the last value if its position is not beyond it.
+    // A client with an inclusive start position reads the last value, provided that its position is
+    // not past that value.
     let request = table.client.request();
     let at_the_end = CommandSubscribe {
         durable: Some(false),

@@ -1,4 +1,4 @@
-//! Delayed backlogs that memory has no room for: what they cost in reads, and what is counted of them.
+//! Delayed backlogs that do not fit in memory: how many reads they cost, and how they are counted.
 
 use vela_engine::admin::{SubscriptionRequest, TopicRequest};
 use vela_log::memory::Kept;
@@ -15,7 +15,8 @@ const TOPIC: &str = "persistent://public/default/t";
 /// The time between two jobs, in milliseconds.
 const STEP_MS: u64 = 10;
 
-/// Jobs that fall due from an hour on, in an order that is not the log's. Consumer 7 has read them all.
+/// A backlog of delayed messages (jobs) that become due starting in an hour, in a different order
+/// than the log's. Consumer 7's subscription has read them all.
 struct Jobs {
     world: World,
     client: Client,
@@ -29,7 +30,7 @@ impl Jobs {
         strict(&mut config.settings);
         config.settings.managed_ledger_max_entries_per_ledger = 1000;
         config.settings.delayed_delivery_max_entries_in_memory = 512;
-        // Room for the largest bookmark.
+        // Make log segments large enough for the largest delayed-delivery bookmark.
         (config.shard.segment_bytes, config.wal.segment_bytes) = (128 << 10, 128 << 10);
         config.shard.cold_bytes = 16 << 10;
         let mut world = World::new(config);
@@ -67,7 +68,7 @@ impl Jobs {
         wait(&mut self.world, ms);
     }
 
-    /// Acknowledges what has come, and returns its numbers in order.
+    /// Acknowledges the received messages, and returns their numbers in order.
     fn work(&mut self) -> Vec<u64> {
         let got = self.client.messages(&mut self.world);
         self.client.ack_all(&mut self.world, 7, &got);

@@ -27,7 +27,7 @@ struct Model {
     due: Vec<u64>,
     ids: Vec<MessageIdData>,
     txn: Option<Txn>,
-    /// Those of `acked` that the open transaction has acknowledged.
+    /// The messages in `acked` that were acknowledged by the open transaction.
     reserved: BTreeSet<u64>,
     acked: BTreeSet<u64>,
     held: BTreeMap<u64, (u64, Got)>,
@@ -48,7 +48,7 @@ impl Model {
         settings.policies.max_unacked_per_subscription = 0;
         settings.unload_at_once(rng.one_in(3));
         let (mut world, topic, producer) = World::new(config).with_producer(1);
-        // A seek finds every message again.
+        // Retain all messages, so that a seek can find them again.
         retain(&mut world, &topic, (-1, -1));
         let mut model = Model {
             rng,
@@ -116,7 +116,7 @@ impl Model {
         }
     }
 
-    /// Nothing that is due is missing.
+    /// Checks that every due message has been delivered.
     fn check(&mut self) {
         self.listen();
         let one = self.kind == SubType::Shared || self.consumers.len() == 1;
@@ -190,7 +190,8 @@ impl Model {
         };
         let metadata = metadata(&self.world, number, after, &format!("k{}", number % 5));
         self.due.push(metadata.deliver_at_time.unwrap_or(0) as u64);
-        // Neither memory nor a schedule has a copy of the largest.
+        // The largest size is too big for a cached copy, both in memory and in the delivery-time
+        // index.
         let width: usize = self.rng.pick(&[1, 1, 1, 1500, 2500]).unwrap();
         let text = format!("{number:width$}");
         self.producer
@@ -199,7 +200,8 @@ impl Model {
         self.ids.push(say::id(ledger, entry));
     }
 
-    /// Acknowledges a message by its id, whether it has come or not, and in the open transaction if there is one.
+    /// Acknowledges a random message by id, whether or not it was delivered, within the open
+    /// transaction if there is one.
     fn acknowledge_any(&mut self) {
         let open = (0..self.ids.len() as u64).filter(|it| !self.acked.contains(it));
         let number = self.rng.pick(&Vec::from_iter(open));
@@ -288,7 +290,7 @@ impl Model {
         self.reconnect();
     }
 
-    /// The broker has closed the consumers.
+    /// Reconnects the clients after the broker has closed the consumers.
     fn reconnect(&mut self) {
         self.consumers.clear();
         self.held.clear();
@@ -318,8 +320,9 @@ impl Model {
     }
 }
 
-/// Random delays, acknowledgments, transactions, seeks, moves and crashes against what the clients know: nothing early,
-/// nothing lost, nothing twice, and what is due is there. Which seeds: [`seeds`].
+/// Runs random delays, acknowledgments, transactions, seeks, shard moves and crashes, and checks
+/// against a client-side model that no message is early, lost, duplicated or overdue. See [`seeds`]
+/// for the choice of seeds.
 #[test]
 fn random_delays_keep_every_promise() {
     for seed in seeds(60) {

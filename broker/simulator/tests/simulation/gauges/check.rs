@@ -1,4 +1,4 @@
-//! The right value of each gauge.
+//! Computes the expected value of each gauge, and compares it with the reported one.
 
 use vela_engine::admin::{
     Answer, CompactionStats, ConsumerStats, CursorStats, InternalStats, LedgerStats, MetricValues,
@@ -24,7 +24,7 @@ macro_rules! fields {
     };
 }
 
-// After the macro, which it uses.
+// This module is declared after the macro because it uses it.
 mod transactions;
 
 fn is_zero<T: Default + PartialEq>(value: T) -> bool {
@@ -45,7 +45,8 @@ struct Check<'a> {
 /// The unacknowledged entries of a subscription, each with its messages that are not reserved.
 type Backlog = BTreeMap<Position, i64>;
 
-/// The metrics come first, because the reads for the statistics cause a dispatch pass.
+/// Returns the topic's metrics and statistics. The metrics are fetched first, because the reads for
+/// the statistics trigger a dispatch pass.
 fn metrics_and_statistics(run: &mut Run, when: &str) -> (TopicMetrics, TopicStats) {
     let scrape = |run: &mut Run| {
         let (home, _) = run.world.home(&run.topic);
@@ -63,7 +64,8 @@ fn metrics_and_statistics(run: &mut Run, when: &str) -> (TopicMetrics, TopicStat
     };
     let mut metrics = before.unwrap();
     for (index, each) in metrics.subscriptions.iter_mut().enumerate() {
-        // A pass before the answer has dropped the delayed entries that were acknowledged.
+        // A dispatch pass before the statistics response has dropped acknowledged delayed entries,
+        // so scrape the metrics again.
         if each.values.delayed_memory > stats.subscriptions[&each.name].delayed_memory {
             let after = scrape(run).unwrap();
             each.values.delayed_memory = after.subscriptions[index].values.delayed_memory;
@@ -211,7 +213,8 @@ impl Check<'_> {
         }
     }
 
-    /// A wait ends when the rate next serves its queue, also if the entries went earlier.
+    /// Checks the dispatch throttling statistics. A wait ends only when the rate limiter next
+    /// serves its queue, even if the entries were removed earlier.
     fn throttle(&self, stats: &ThrottleStats, is_starved: bool) {
         fields! { self, ThrottleStats = stats; gauges: ; rates: held; below: ; others: events }
         let Some(held) = stats.held else {
@@ -224,7 +227,7 @@ impl Check<'_> {
         }
     }
 
-    /// The metrics that a sum leaves out.
+    /// Checks the topic's metrics that are omitted from aggregated sums.
     fn own_metrics(&self, metrics: &TopicMetrics, stats: &TopicStats) {
         let (own, when) = (metrics.own.as_ref().unwrap(), self.when);
         self.compaction(own.compaction.as_deref());
@@ -339,7 +342,7 @@ impl Check<'_> {
         assert!(!waiting || (stats.active && !has_unread), "{}", self.when);
     }
 
-    /// `read` is the first entry that dispatch has not seen.
+    /// Checks a subscription's statistics. `read` is the first entry that dispatch has not seen.
     fn subscription(
         &self,
         name: &str,
@@ -381,20 +384,21 @@ impl Check<'_> {
         });
         let (early, due): (Vec<_>, Vec<_>) =
             waiting.partition(|(at, _)| run.sent[at].due_ms > run.world.now.wall_ms);
-        // What an abort gives back counts as a redelivery until dispatch has read its time.
+        // An entry returned by a transaction abort counts as a redelivery until dispatch has read
+        // its delivery time.
         let least = early
             .iter()
             .filter(|(at, _)| !run.given_back.contains(at))
             .count() as u64;
         let (early, due) = (early.len() as u64, due.len() as u64);
         assert_eq!(delayed + in_replay, early + due, "{when}: {stats:?}");
-        // Due entries for which there was no room count as delayed until the others are dispatched.
+        // Due entries that did not fit in memory count as delayed until the others are dispatched.
         let room = run
             .world
             .config
             .settings
             .delayed_delivery_max_entries_in_memory;
-        // A reader's entries that were trimmed take room until dispatch reaches them.
+        // A reader's trimmed entries occupy memory until dispatch reaches them.
         let trimmed = run.sent.len() - self.stored.len();
         let hidden = if name == READER { trimmed as u64 } else { 0 };
         let is_full = in_replay + hidden > 0 && run.sent.len() > room as usize;
@@ -434,7 +438,7 @@ impl Check<'_> {
         };
         assert!(right.contains(unacked), "{when}: {right:?}, {stats:?}");
         self.blocked(*blocked, *unacked, MAX_UNACKED);
-        // The permits that a blocked consumer gives are parked.
+        // Permits that a blocked consumer grants are held back and not reported.
         let least = if *blocked {
             i64::MIN
         } else {
@@ -452,7 +456,8 @@ impl Check<'_> {
         );
     }
 
-    /// Between half the limit and the limit, either is right.
+    /// Checks a `blocked` flag against the unacked count. Between half the limit and the limit,
+    /// either value is valid.
     fn blocked(&self, blocked: bool, unacked: u64, limit: u64) {
         let is_right = if blocked {
             unacked >= limit / 2
@@ -462,7 +467,8 @@ impl Check<'_> {
         assert!(is_right, "{}: {blocked} at {unacked} of {limit}", self.when);
     }
 
-    /// The sum of the metrics of a subscription and of the topic itself. The statistics were checked before.
+    /// Checks the summed metrics of a subscription and its topic against the statistics, which were
+    /// checked earlier.
     fn metrics(&self, values: &MetricValues, topic: &TopicStats, sub: &SubscriptionStats) {
         let durable = u64::from(sub.durable);
         fields! { self, MetricValues = values;

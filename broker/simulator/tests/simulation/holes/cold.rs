@@ -1,4 +1,5 @@
-//! The large bitmaps of a topic without clients leave memory when that is short, and come back whole.
+//! The large acknowledgment bitmaps of a topic without clients are evicted when memory is short,
+//! and are reloaded intact.
 
 use vela_engine::CoreEngine as _;
 use vela_engine::admin::{Answer, TopicRequest};
@@ -21,7 +22,7 @@ fn ack_set(entry: u64) -> Vec<i64> {
     vec![-2 - (entry % 200) as i64; 1024]
 }
 
-/// The only topic of a broker, without clients, with so many ack sets of 8 KiB.
+/// Creates a broker whose only topic has no clients and `sets` ack sets of 8 KiB each.
 fn abandoned(sets: u64) -> (World, String) {
     let (mut world, topic, mut client, mut ids) = backlog(sets, |n| MessageMetadata {
         num_messages_in_batch: Some(65_536),

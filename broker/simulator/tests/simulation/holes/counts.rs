@@ -14,7 +14,7 @@ use crate::catalogs::set_space;
 use crate::merging::wait;
 use crate::retention::MINUTE;
 
-/// The redelivery counts of the messages that have come, in the order of their entries.
+/// Returns the redelivery counts of the received messages, in entry order.
 fn counts(world: &mut World, client: &mut Client) -> Vec<u32> {
     let mut messages = client.messages(world);
     messages.sort_by_key(|it| it.entry);
@@ -26,7 +26,8 @@ fn reject(world: &mut World, client: &mut Client, ids: &[MessageIdData]) -> Vec<
     counts(world, client)
 }
 
-/// A new consumer, and the counts of all that it gets.
+/// Connects a new consumer, and returns it with the redelivery counts of all messages that it
+/// receives.
 fn attach(world: &mut World, topic: &str, kind: SubType) -> (Client, Vec<u32>) {
     let mut client = Client::connect(world, 0);
     client.join(world, topic, kind, 7, "a");

@@ -1,10 +1,11 @@
-//! Tens of thousands of small topics are packed, as fast as a client can create them.
+//! Tens of thousands of small topics are unloaded into their packed form as fast as a client can
+//! create them.
 
 use vela_limiter::Kind;
 
 use super::*;
 
-/// About what a core creates in a turn.
+/// Topics created per millisecond; about as many as a core creates in one event loop iteration.
 const PER_MS: u64 = 25;
 
 fn world(stores: bool) -> World {
@@ -14,7 +15,7 @@ fn world(stores: bool) -> World {
     World::new(config)
 }
 
-/// Gives the topics of one millisecond a subscription and a message each.
+/// Creates the topics for millisecond `ms`, each with a subscription and a message.
 fn flood(world: &mut World, ms: u64) {
     let mut client = Client::connect(world, 0);
     for id in ms * PER_MS..(ms + 1) * PER_MS {

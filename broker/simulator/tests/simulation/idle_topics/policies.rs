@@ -11,7 +11,8 @@ use crate::quotas::quota;
 
 const STEP: u64 = 5 * MINUTE;
 
-/// Topics, subscriptions, stored bytes and backlog of each hour, for topics of all kinds.
+/// Returns the topic count, subscription count, stored bytes and backlog for each hour, over topics
+/// of all kinds.
 fn history(unloads: bool, key: &str, policy: &str) -> Vec<[u64; 4]> {
     let mut config = config(unloads);
     config.settings.managed_ledger_max_entries_per_ledger = 4;

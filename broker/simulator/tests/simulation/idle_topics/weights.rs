@@ -1,4 +1,5 @@
-//! A few topics with many subscriptions leave, are stored and return by their weight.
+//! A few topics with many subscriptions are unloaded, stored and reloaded according to their memory
+//! weight.
 
 use vela_limiter::{Kind, Level};
 use vela_log::idle::Packing;
@@ -9,7 +10,7 @@ const LIMIT: u64 = 8 << 20;
 const TOPICS: u64 = 100;
 const EACH: u64 = 120;
 
-/// Loaded, its topics would take twice the limit.
+/// Creates a world whose topics would take twice the memory limit if all were loaded.
 fn world() -> World {
     let mut world = World::new(WorldConfig {
         audits: false,

@@ -1,4 +1,5 @@
-//! What travels of a subscription between two Velas, where the model of a topic does not look.
+//! Replication of subscription state between two Vela clusters, for cases that the randomized topic
+//! model does not cover.
 
 use vela_engine::admin::{CursorTarget, SubscriptionRequest, TopicRequest};
 use vela_log::memory::Kept;
@@ -59,7 +60,8 @@ fn replicate(regions: &mut Regions, region: usize) {
     );
 }
 
-/// Returns the backlog, and acknowledges a part of it.
+/// Consumes a region's backlog, acknowledges the messages for which `finishes` is true, and returns
+/// all received payloads.
 fn work(regions: &mut Regions, region: usize, finishes: impl Fn(&str) -> bool) -> Vec<String> {
     let world = regions.world(region);
     let mut client = Client::connect(world, 0);

@@ -1,4 +1,4 @@
-//! A replicator's backlog among purges, damage and a lack of memory.
+//! A replicator's backlog under purges of acknowledged entries, damage and memory shortage.
 
 use vela_engine::admin::TopicRequest;
 use vela_limiter::{Kind, Owner};
@@ -60,7 +60,8 @@ fn a_source_whose_memory_is_full_sends_its_backlog() {
         let mut config = WorldConfig::small_cache();
         config.settings.unload_at_once(is_idle);
         let regions = &mut subscribed(2, &config);
-        // The pump has not run yet, so it needs its session, its readers and its connection.
+        // The replication sender has not run yet, so it still needs memory for its session, its
+        // readers and its connection.
         let world = regions.world(0);
         let mut client = Client::producing(world, 0, TOPIC);
         client.publish_many(world, 0..100, &"x".repeat(20_000));

@@ -14,7 +14,7 @@ use super::{PATIENCE, TOPICS, outbound, stored, subscribed};
 
 struct Message {
     origin: usize,
-    /// The one region in its `replicate_to`.
+    /// The only region in the message's `replicate_to`, if that is set.
     only: Option<usize>,
 }
 
@@ -27,9 +27,9 @@ struct Producer {
 struct Run {
     rng: Rng,
     regions: Regions,
-    /// By region and topic.
+    /// The producers, by region and topic.
     producers: Vec<[Producer; 2]>,
-    /// By number, which is also the sequence id and the payload.
+    /// The messages, indexed by their number, which is also the sequence id and the payload.
     messages: Vec<Message>,
     confirmed: BTreeSet<usize>,
 }
@@ -66,7 +66,8 @@ impl Run {
         self.rng.below(self.producers.len() as u64) as usize
     }
 
-    /// Takes a producer's answers, and opens it again if it is closed. Whether it may send.
+    /// Processes a producer's responses, and reopens it if it is closed. Returns whether it may
+    /// send.
     fn listen(&mut self, region: usize, topic: usize) -> bool {
         let (world, producer) = (
             self.regions.world(region),
@@ -132,7 +133,7 @@ impl Run {
                     .world(region)
                     .request_topic(TOPICS[topic], TopicRequest::Unload),
             ),
-            // A shard that is moving already refuses.
+            // Ignore the error from a shard that is already moving.
             9 => drop(
                 regions
                     .world(region)
@@ -150,7 +151,8 @@ impl Run {
         }
     }
 
-    /// Each region has of another exactly what that has stored for it, in the same order.
+    /// Checks that each region has exactly the messages that every other region stored for it, in
+    /// the same order.
     fn check(&mut self) {
         let count = self.producers.len();
         let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));

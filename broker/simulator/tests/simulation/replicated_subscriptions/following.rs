@@ -1,4 +1,5 @@
-//! The consumers are in `b`, whose requests `a` answers and whose updates it applies.
+//! The consumers are in cluster `b`. Cluster `a`, under test, answers its snapshot requests and
+//! applies its updates.
 
 use prost::Message;
 use vela_engine::admin::SubscriptionRequest;
@@ -17,7 +18,8 @@ fn update(name: &str, position: Id) -> Vec<u8> {
 }
 
 impl Scene {
-    /// The position with which `a` answers a request of `b`.
+    /// Sends a snapshot request from cluster `b`, and returns the position in cluster `a`'s
+    /// response.
     fn position(&mut self, id: &str) -> Id {
         let request = proto::ReplicatedSubscriptionsSnapshotRequest {
             snapshot_id: id.into(),
@@ -36,13 +38,13 @@ impl Scene {
         self.mark("b", UPDATE, &update("r", position));
     }
 
-    /// `b` has acknowledged all that it has.
+    /// Simulates cluster `b` acknowledging all messages that it has.
     fn catch_up(&mut self) {
         let position = self.position("uuid");
         self.update(position);
     }
 
-    /// What a consumer gets that comes over.
+    /// Returns the payloads that a consumer receives after it fails over to cluster `a`.
     fn left(&mut self) -> Vec<String> {
         let (client, got) = self.consume(1000);
         self.leave(&client);
@@ -164,7 +166,7 @@ fn bad_markers_move_nothing_and_stop_nothing() {
     ] {
         scene.mark("b", UPDATE, &update(name, position));
     }
-    // From a client, and from a cluster that is not listed.
+    // Send updates from an ordinary client and from a cluster that is not a replication cluster.
     for from in ["a", "d"] {
         scene.mark(from, UPDATE, &update("r", position));
     }
@@ -178,7 +180,7 @@ fn bad_markers_move_nothing_and_stop_nothing() {
     ] {
         scene.update(nowhere);
     }
-    // A snapshot from before a restore may name the position of a later answer.
+    // A snapshot from before a restore may refer to the position of a later snapshot response.
     for (asked_ms, left) in [("1000", 1), ("2000", 0)] {
         let properties = vec![proto::KeyValue {
             key: "vela.snapshot".into(),

@@ -21,14 +21,15 @@ impl Scene {
         self.mark(from, RESPONSE, &response.encode_to_vec());
     }
 
-    /// Publishes a message, and has `b` answer the next request with this entry.
+    /// Publishes a message, and has cluster `b` answer the next snapshot request with the position
+    /// `entry`.
     pub(super) fn snapshot(&mut self, entry: u64) {
         self.publish("a", "m");
         let id = self.requests().remove(0);
         self.answer("b", &id, entry);
     }
 
-    /// The entries that new updates name.
+    /// Returns the entry ids in the subscription updates written since the last call.
     pub(super) fn updates(&mut self) -> Vec<u64> {
         let updates = self.written::<proto::ReplicatedSubscriptionsUpdate>(UPDATE);
         updates
@@ -38,7 +39,7 @@ impl Scene {
             .collect()
     }
 
-    /// A new consumer acknowledges so many messages, and leaves.
+    /// Connects a consumer that acknowledges `messages` messages and disconnects.
     fn work_off(&mut self, messages: u32) {
         let (mut client, got) = self.consume(messages);
         assert_eq!(got.len(), messages as usize);

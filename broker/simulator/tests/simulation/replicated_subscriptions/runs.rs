@@ -1,4 +1,5 @@
-//! Random runs among two and three brokers with real pumps: no region passes a message that no consumer has acknowledged.
+//! Randomized runs with two or three replicating brokers: no region's cursor passes a message that
+//! no consumer has acknowledged.
 
 use std::collections::BTreeSet;
 
@@ -144,7 +145,8 @@ fn run(seed: u64, count: usize) {
     run.work(active, 10_000, false);
     run.regions.pass(20_000, 2000);
     for region in 0..count {
-        // Only messages for single clusters, whose names they carry, may be left.
+        // Only messages restricted to a single cluster may remain; their payload is that cluster's
+        // name.
         let left = run.check(region, seed);
         assert!(
             left.iter().all(|it| it.parse::<u32>().is_err()),

@@ -1,4 +1,4 @@
-//! When a replicator's cursor comes and goes, and what other features make of it.
+//! When a replicator's cursor is created and deleted, and how other features treat it.
 
 use serde_json::json;
 use vela_config::ReplicationStart;
@@ -67,13 +67,14 @@ fn a_list_applies_to_the_next_entry_before_the_shard_has_come_to_its_topic() {
     world.put_metadata(NAMESPACE, listing(&["a", "b"], json!({})).as_bytes());
     world.run_except(|step| matches!(step, Step::Turn(_)));
     producer.send(&mut world, 1, 1, "after");
-    // The entry is committed after one turn, in which 1,000 topics get their policies.
+    // The entry is committed after one event loop iteration, in which only 1,000 topics get their
+    // policies.
     world.run_except(|step| matches!(step, Step::Turn(_)));
     world.apply(Step::Turn(0), usize::MAX);
     world.run_except(|step| matches!(step, Step::Turn(_)));
     assert_eq!(unsent(&mut world), ["after"]);
 
-    // They are more than the core's queue holds.
+    // There are more replicators than the core's queue of reader requests can hold.
     let mut feed = Feed::open(&mut world);
     assert_eq!(feed.take(&mut world).len(), 4096);
     world.elapse(1000);
@@ -140,7 +141,8 @@ fn a_shard_that_arrives_before_the_list_keeps_its_backlog() {
     assert_eq!(Feed::open(&mut world).take(&mut world), ["t>b"]);
     assert_eq!(unsent(&mut world), ["kept"]);
 
-    // A cluster that did leave the list during a move loses its cursor a minute later.
+    // A cluster that really was removed from the replication clusters during a shard move loses its
+    // cursor a minute later.
     world.move_shard(0, 0).unwrap();
     world.put_metadata(NAMESPACE, b"{}");
     world.run_except(|step| *step == Step::Arrive(0));
@@ -291,7 +293,8 @@ fn an_idle_topic_asks_for_a_reader_only_while_it_has_a_backlog() {
         let before = loads(&world);
         world.pass(MINUTE, REPEAT_MS);
         assert_eq!(loads(&world), before);
-        // As for any topic, the shard stores its record, and closes and deletes its ledger.
+        // As for any idle topic, the shard stores the topic in a catalog, and closes and deletes
+        // its ledger.
         world.pass(48 * HOUR, 20 * MINUTE);
         let before = loads(&world);
         world.disk_paused = true;

@@ -1,4 +1,5 @@
-//! What the pump gets, when it is called for, and what becomes of its reports.
+//! Which entries the replication sender (pump) receives, when it is requested, and how its status
+//! reports are handled.
 
 use std::collections::BTreeSet;
 

@@ -60,7 +60,8 @@ fn policies_of_the_namespace_count() {
     scene.subscribe(&topic, 7, None).unwrap();
 }
 
-/// The Java client asks with type None before it sends a message without a schema, to a dead letter topic for one.
+/// The Java client sends GET_OR_CREATE_SCHEMA with type None before it publishes a message without
+/// a schema, for example to a dead letter topic.
 #[test]
 fn get_or_create_with_type_none_registers_nothing() {
     for (policies, expected) in [

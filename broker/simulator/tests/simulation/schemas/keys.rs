@@ -1,4 +1,5 @@
-//! Versions in keys of their own: each readable entry has its schema, and no key outlives its topic.
+//! Schema versions stored under separate metadata keys: each readable entry has its schema, and no
+//! key outlives its topic.
 
 use vela_codec::entry::Entry;
 use vela_engine::WriteError;
@@ -17,7 +18,7 @@ fn id() -> SchemaId {
     SchemaId::of(&TopicName::parse(TOPIC).unwrap())
 }
 
-/// Schemas that may all follow each other.
+/// Returns the n-th of a series of mutually compatible schemas.
 fn numbered(n: u64) -> proto::Schema {
     avro(&[&format!("f{n}:int?")])
 }
@@ -29,7 +30,8 @@ fn set_format(world: &mut World, format: Format) {
     }
 }
 
-/// A topic with so many versions, each with a producer of its number.
+/// Creates a topic with `count` schema versions, each registered by a producer with the same
+/// number.
 fn with_versions(count: u64, format: Format) -> Scene {
     let mut scene = Scene::new(world(), 0);
     set_format(&mut scene.world, format);

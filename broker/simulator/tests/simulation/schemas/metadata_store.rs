@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// Two cores, one new schema, one moment: one version.
+/// Producers on two cores that register the same new schema at the same time get the same version.
 #[test]
 fn producers_that_come_together_get_one_version() {
     let mut world = world();
@@ -178,7 +178,7 @@ fn questions_that_wait_for_the_store_are_bounded_in_number_and_in_bytes() {
             assert_eq!(error.error, ServerError::ServiceNotReady as i32);
             assert!(error.message.contains("limits are"), "{}", error.message);
         }
-        // The waiting requests are served, and there is room again.
+        // The pending requests are served, and new requests are accepted again.
         scene.client.settle(&mut scene.world);
         let opened = std::mem::take(&mut scene.client.inbox);
         assert_eq!(opened.len() as u64, waiting);

@@ -14,7 +14,7 @@ fn versions_count_from_0_and_the_same_schema_has_the_same() {
         assert_eq!(scene.open(&topic, 3, Some(a.clone())), Ok(version(0)));
         let bad = avro(&["a:int", "c:int"]);
         assert_eq!(scene.open(&topic, 4, Some(bad)), Err(REFUSED));
-        // The id is free again; without a schema it may produce all the same.
+        // The rejected producer's id can be reused, and a producer without a schema is accepted.
         assert_eq!(scene.open(&topic, 4, None), Ok(Bytes::new()));
         // A repeated PRODUCER gets the same version.
         assert_eq!(scene.open(&topic, 2, None), Ok(version(1)));
@@ -112,8 +112,8 @@ fn what_was_answered_survives_a_crash() {
     assert_eq!(scene.open(&topic, 2, Some(avro(&["c:int"]))), Err(REFUSED));
 }
 
-/// Properties take memory even if there is nothing in them: a frame holds hundreds of thousands of such, and versions
-/// are kept.
+/// Even empty schema properties count towards memory: one frame can hold hundreds of thousands of
+/// them, and schema versions are retained.
 #[test]
 fn empty_properties_count() {
     let mut scene = Scene::new(world(), 0);

@@ -1,4 +1,5 @@
-//! When a stream group loses its sealed segments for a moment.
+//! Tests when the broker briefly unassigns a stream consumer group's sealed segments, to make its
+//! members resubscribe.
 
 use vela_engine::scalable::{Change, ScalableTopic};
 use vela_simulator::World;
@@ -6,7 +7,8 @@ use vela_simulator::client::{Client, say};
 
 use super::{MARK, RECORD, TOPIC, assigned, unloading_world};
 
-/// With one bucket, further members do not share a segment.
+/// Returns the metadata of a scalable topic after splitting `segments`. It has one bucket, so
+/// members never share a segment.
 fn record_after_splits(segments: &[u64]) -> String {
     let split = |topic: ScalableTopic, id: &u64| topic.changed(Change::Split(*id), 0).unwrap();
     segments
@@ -25,7 +27,7 @@ fn member_after_splits(segments: &[u64]) -> (World, Client) {
     (world, member)
 }
 
-/// Returns the share that the member gets after exactly this time.
+/// Asserts that the member gets a new assignment after exactly `ms`, and returns its segments.
 fn assigned_after(world: &mut World, member: &mut Client, ms: u64) -> Vec<u64> {
     world.elapse(ms - 1);
     member.expect_silence(world);

@@ -31,7 +31,7 @@ struct Run {
     world: World,
     kind: SubType,
     is_durable: bool,
-    /// One worker can use up the unacknowledged messages of the subscription.
+    /// Whether one worker can exhaust the subscription's limit on unacknowledged messages.
     is_limited: bool,
     drops: bool,
     own: Condition,
@@ -39,7 +39,7 @@ struct Run {
     sent: u32,
     /// The messages whose acknowledgment the broker has confirmed.
     finished: BTreeSet<u32>,
-    /// The message that each id has named: ledger, entry and batch index.
+    /// The message number that each (ledger, entry, batch index) id has referred to.
     ids: BTreeMap<(u64, u64, usize), u32>,
 }
 

@@ -10,12 +10,14 @@ impl Run {
             let Some(peer) = self.actors[index].peer else {
                 continue;
             };
-            // A frame on the wire is no shorter than 10 bytes; those that wait came with one read.
+            // A frame is at least 10 bytes long, and all queued frames must have come from a single
+            // read.
             assert!(
                 self.world.waiting_frames(peer) <= max_read / 10,
                 "frames wait beyond one read"
             );
-            // Output: 8 MiB of answers at which reading stops, and a window of deliveries for each consumer.
+            // Output is bounded by 8 MiB of responses, at which reading stops, plus one window of
+            // deliveries per consumer.
             assert!(
                 self.world.output_len(peer) < 16 << 20,
                 "output grows without bound"
@@ -120,7 +122,8 @@ impl Run {
         panic!("a dispatch rate holds a subscription for ever");
     }
 
-    /// A consumer with credit has received every entry that is neither held nor acknowledged.
+    /// Checks that a consumer with permits has received every entry that is neither pending at a
+    /// consumer nor acknowledged.
     fn check_progress(&self) {
         let settings = &self.world.config.settings;
         let limits = settings

@@ -1,4 +1,5 @@
-//! The consumers, readers and operators of a run. Each visits the logs in order, and leaves again.
+//! The consumers, readers and operators of a run. Each visits the topic or its segments in order,
+//! and then disconnects.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +16,10 @@ use super::producers::{ask, coordinate};
 use super::promises::Id;
 use super::site::SUBSCRIPTION;
 
-/// A consumer of one log, and all that it has got.
+/// A consumer of one topic or segment, and everything that it has received.
 struct Visit {
     client: Client,
-    /// Whole messages, in order.
+    /// The complete messages received, in order.
     got: Vec<Id>,
     entries: BTreeMap<Id, Vec<MessageIdData>>,
     /// The messages of each batch, by the first one's id. As most clients do by default, the consumer acknowledges them together.
@@ -98,7 +99,8 @@ impl Run {
         }
     }
 
-    /// A worker with the clients' default position takes all that is due, and finishes a part of it.
+    /// Runs a worker with the clients' default initial position, which receives all due messages
+    /// and acknowledges about `percent` percent of them.
     pub(super) fn work(&mut self, region: usize, percent: u64) {
         let (plan, mut visits) = (self.site.plan, Vec::new());
         let shared = self
@@ -154,7 +156,8 @@ impl Run {
         }
     }
 
-    /// False if that was in a transaction which is aborted.
+    /// Acknowledges a worker's messages, possibly in a transaction. Returns `false` if the
+    /// acknowledgment had no effect, for example after an abort.
     fn acknowledge(
         &mut self,
         region: usize,
@@ -172,7 +175,7 @@ impl Run {
             }
             let command = say::ack(1, ids, is_cumulative, Some(9));
             visit.client.say(world, &command);
-            // A cumulative one is refused if the cursor has passed it meanwhile.
+            // A cumulative ACK is rejected if the cursor has passed its position meanwhile.
             return visit.client.ack_response(world).error.is_none();
         }
         let open = txn::opened(&coordinate(world, &txn::begin(0, 600_000)));

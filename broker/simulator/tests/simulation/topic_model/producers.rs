@@ -18,7 +18,7 @@ use super::promises::{Id, Message, Model, Outcome};
 use super::site::{Log, MESSAGE_MAX, Site};
 
 pub(super) const DELAY_MAX_MS: u64 = 100_000;
-/// The fields of each version of the schema. Each can read the one before it, and no other.
+/// The fields of each schema version. Each version can read only its direct predecessor.
 const FIELDS: [&str; 3] = [
     r#"{"name":"a","type":"int"}"#,
     r#"{"name":"b","type":"int","default":0}"#,
@@ -32,7 +32,8 @@ fn schema(version: usize) -> String {
     )
 }
 
-/// A batch names only its first id in the SEND, as in the clients of C++ and Go.
+/// Builds a message's payload. For a batch, the SEND carries only the first sequence id, as in the
+/// C++ and Go clients.
 fn payload(id: Id, message: &Message) -> Vec<u8> {
     let value = vec![b'x'; message.bytes];
     let Some(size) = message.batch else {
@@ -68,16 +69,18 @@ pub(crate) fn coordinate(world: &mut World, command: &BaseCommand) -> BaseComman
 #[derive(Default)]
 pub(super) struct Producer {
     region: usize,
-    /// How many were fenced before it.
+    /// The number of earlier producers that were fenced.
     generation: u32,
-    /// The connection to each log, and the epoch that it has got there.
+    /// The producer's connection to each topic or segment, and (`epochs`) the topic epoch that it
+    /// was granted there.
     clients: BTreeMap<String, Client>,
     epochs: BTreeMap<String, u64>,
-    /// The number of each schema in its region.
+    /// The version that each schema has in the producer's region.
     versions: BTreeMap<String, Bytes>,
     /// The chunks of an interrupted message that have receipts. A client resends only the others.
     confirmed_chunks: i32,
-    /// Its confirmed messages, each with its log and its last entry.
+    /// The producer's confirmed messages, each with its topic or segment and the position of its
+    /// last entry.
     pub(super) stored: Vec<(Id, String, Position)>,
 }
 
@@ -97,7 +100,7 @@ impl Producer {
         }
     }
 
-    /// False if it is refused.
+    /// Opens the producer on a topic or segment if necessary. Returns `false` if it is rejected.
     fn open(&mut self, site: &mut Site, log: &Log) -> bool {
         let (plan, world) = (site.plan, site.world(self.region));
         if let Some(client) = self.clients.get_mut(&log.name) {
@@ -143,7 +146,8 @@ impl Producer {
         true
     }
 
-    /// Sends these chunks of a message, and returns its log. `None` if the producer is refused.
+    /// Sends the given chunks of a message, and returns the topic or segment that they went to, or
+    /// `None` if the producer is rejected.
     fn send(
         &mut self,
         site: &mut Site,
@@ -389,7 +393,7 @@ impl Run {
         }
     }
 
-    /// A successor claims all logs, as its predecessor has done.
+    /// Starts a new producer that fences its predecessor on the topic or on all its segments.
     pub(super) fn fence(&mut self) {
         let mut successor = Producer {
             generation: self.producers[0].generation + 1,

@@ -9,11 +9,12 @@ pub(super) type Id = usize;
 pub(super) struct Message {
     pub(super) region: usize,
     pub(super) key: u16,
-    /// It has no value, and deletes its key.
+    /// Whether the message has no value, and so deletes its key on compaction.
     pub(super) deletes: bool,
-    /// The workers' selector rejects it.
+    /// Whether the workers' selector rejects the message.
     pub(super) is_noise: bool,
-    /// By the region's clock, and by the producer's.
+    /// The send time by the region's clock, and (`published_ms`) the publish time by the producer's
+    /// clock.
     pub(super) sent_ms: u64,
     pub(super) published_ms: u64,
     pub(super) due_ms: Option<u64>,
@@ -26,14 +27,15 @@ pub(super) struct Message {
 
 #[derive(Copy, Clone, PartialEq, Debug)]
 pub(super) enum Outcome {
-    /// It has its receipt, and its transaction is committed.
+    /// The message has its receipt, and its transaction, if any, is committed.
     Confirmed,
-    /// It was refused or aborted.
+    /// The message was rejected, or its transaction was aborted.
     Failed,
     Unknown,
 }
 
-/// Facts about messages that hold in a region, and those on their way to it with the regions that carry them.
+/// The messages for which a fact (stored or acknowledged) holds in a region, and those for which it
+/// is still being replicated there, with the regions that carry it.
 #[derive(Default)]
 struct Known {
     here: BTreeSet<Id>,
@@ -44,9 +46,10 @@ struct Known {
 struct Region {
     stored: Known,
     acknowledged: Known,
-    /// What the subscription has delivered before.
+    /// The messages that the subscription has delivered before.
     delivered: BTreeSet<Id>,
-    /// The messages that a replay has brought back, and those of them that no region has acknowledged since.
+    /// The messages that a replay has made unacknowledged again, and (`owed_again`) those that no
+    /// region has acknowledged since.
     replayed: BTreeSet<Id>,
     owed_again: BTreeSet<Id>,
     /// The first message that was sent since the region began. Earlier ones may come late, when a gap is filled.
@@ -56,10 +59,11 @@ struct Region {
 pub(super) struct Model {
     pub(super) messages: Vec<Message>,
     outcomes: Vec<Outcome>,
-    /// Acknowledged or cancelled in any region.
+    /// The messages that were acknowledged or cancelled in any region.
     consumed: BTreeSet<Id>,
     regions: Vec<Region>,
-    /// The region whose quota may discard any backlog, also that for the other regions.
+    /// The region whose backlog quota may evict from any backlog, including its replication
+    /// backlog.
     evicting: Option<usize>,
 }
 
@@ -100,7 +104,8 @@ impl Model {
         }
     }
 
-    /// The subscription of a settled region begins again at the earliest message.
+    /// Records that a region's subscription restarts at the earliest message. Replication must have
+    /// caught up.
     pub(super) fn replayed(&mut self, region: usize) {
         let region = &mut self.regions[region];
         region.acknowledged = Known::default();
@@ -108,7 +113,8 @@ impl Model {
         region.owed_again.clone_from(&region.stored.here);
     }
 
-    /// Cancelling a message that is finished does nothing.
+    /// Records that a message was cancelled. This has no effect on a message that is already
+    /// consumed.
     pub(super) fn cancelled(&mut self, region: usize, id: Id) {
         if !self.consumed.contains(&id) {
             self.acknowledged(region, id);
@@ -118,7 +124,8 @@ impl Model {
             .for_each(|it| _ = it.owed_again.remove(&id));
     }
 
-    /// An acknowledgment that overtakes its message needs the message's own region too.
+    /// Records a fact about a message in region `from`, and as pending for the others. An
+    /// acknowledgment that overtakes its message also depends on the message's origin region.
     fn spread(&mut self, id: Id, from: usize, facts: fn(&mut Region) -> &mut Known) {
         facts(&mut self.regions[from]).here.insert(id);
         for region in &mut self.regions {
@@ -143,14 +150,15 @@ impl Model {
             .flat_map(|it| [&mut it.stored, &mut it.acknowledged])
     }
 
-    /// No region has a replication backlog.
+    /// Records that replication has caught up in all regions.
     pub(super) fn settled(&mut self) {
         for known in self.all_known() {
             known.here.extend(known.coming.drain(..).map(|it| it.0));
         }
     }
 
-    /// A region has joined, or has lost its data with all that it had yet to send. Returns the messages that it had.
+    /// Records that a region has joined, or has lost its data including its replication backlog.
+    /// Returns the messages that it had.
     pub(super) fn began_empty(&mut self, region: usize) -> BTreeSet<Id> {
         self.regions
             .resize_with(self.regions.len().max(region + 1), Region::default);
@@ -163,7 +171,8 @@ impl Model {
         lost
     }
 
-    /// The other regions send their own messages again. Nobody sends a region's own messages back.
+    /// Records that the other regions resend their own messages to a region that lost them. That
+    /// region's own messages are never sent back.
     pub(super) fn refilled(&mut self, region: usize, lost: BTreeSet<Id>) {
         for id in lost {
             let from = self.messages[id].region;
@@ -173,7 +182,8 @@ impl Model {
         }
     }
 
-    /// Only a quota, or the loss of a region while a message travels, takes some of its chunks.
+    /// Returns whether a chunked message may be incomplete in a region. Only a quota, or the loss
+    /// of a region during replication, can remove some of its chunks.
     pub(super) fn may_be_cut(&self, region: usize, id: Id) -> bool {
         id < self.regions[region].first
             || self
@@ -204,7 +214,8 @@ impl Model {
         assert_ne!(outcome, Outcome::Confirmed, "a fenced producer writes");
     }
 
-    /// Nothing comes twice. Nothing that `keeps_order` overtakes an earlier message of its key and its producer.
+    /// Checks that no message is delivered twice, and that no message for which `keeps_order` is
+    /// true overtakes an earlier one with the same key and producer.
     fn check_order(&self, region: usize, got: &[Id], keeps_order: impl Fn(Id) -> bool) {
         let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::new());
         for &id in got {
@@ -221,7 +232,8 @@ impl Model {
         }
     }
 
-    /// All that a new consumer of the subscription gets at one moment. Only Key_Shared `orders_due` messages among the others.
+    /// Checks the messages that a new consumer of the subscription receives at one moment.
+    /// `orders_due` is set for Key_Shared, the only type that orders due messages among the others.
     pub(super) fn check_deliveries(
         &mut self,
         region: usize,
@@ -238,7 +250,8 @@ impl Model {
             &Vec::from_iter(got.iter().copied().filter(|id| is_plain(*id))),
             |_| true,
         );
-        // One that comes again may have had its turn before a delayed one was due.
+        // Exclude redelivered messages, whose first delivery may have preceded a delayed message's
+        // due time.
         self.check_order(region, got, |id| {
             orders_due && is_plain(id) && !state.delivered.contains(&id)
         });
@@ -253,7 +266,8 @@ impl Model {
                 "an acknowledged message comes again: {id} in {region}"
             );
         }
-        // A quota takes the oldest entries, so never a message after one of the same producer and key that is left.
+        // A quota evicts the oldest entries, so it never evicts a message while an earlier one with
+        // the same producer and key remains.
         let may_be_evicted = |id: Id| {
             let line = |id: Id| (self.messages[id].region, self.messages[id].key);
             self.evicting == Some(region)
@@ -278,7 +292,7 @@ impl Model {
         self.regions[region].delivered.extend(got);
     }
 
-    /// All that a reader gets of a topic that retains everything.
+    /// Checks the messages that a reader receives from a topic that retains everything.
     pub(super) fn check_log(&self, region: usize, log: &[Id]) {
         self.check_order(region, log, |_| true);
         for id in &self.regions[region].stored.here {

@@ -1,4 +1,5 @@
-//! The regions that have the topic, and all that happens to them without applications.
+//! The regions that host the topic, and the faults and maintenance that happen to them
+//! independently of applications.
 
 use serde_json::json;
 use vela_control::{intents, scalable};
@@ -25,7 +26,7 @@ pub(super) struct Plan {
     pub(super) is_exclusive: bool,
     pub(super) deduplicates: bool,
     pub(super) retains: bool,
-    /// Region 1 has a small evicting quota.
+    /// Whether region 1 has a small backlog quota with eviction.
     pub(super) evicts: bool,
     pub(super) limits_size: bool,
     limits_rate: bool,
@@ -39,7 +40,7 @@ pub(super) struct Plan {
 
 pub(super) struct Site {
     pub(super) plan: Plan,
-    /// The regions from this one on have not joined yet.
+    /// The number of regions that have joined replication so far.
     pub(super) listed: usize,
     regions: Regions,
 }
@@ -48,7 +49,7 @@ pub(super) struct Site {
 pub(super) struct Log {
     pub(super) name: String,
     pub(super) segment: Option<u64>,
-    /// The hashes of the keys that it takes; `None` if it is sealed.
+    /// The range of key hashes that the segment accepts, or `None` if it is sealed.
     pub(super) hashes: Option<(u16, u16)>,
 }
 
@@ -138,7 +139,7 @@ impl Site {
         Some(ScalableTopic::read(&stored).unwrap())
     }
 
-    /// Parents come before their children.
+    /// Returns the topic, or its segments with parents before their children.
     pub(super) fn logs(&mut self) -> Vec<Log> {
         let Some(layout) = self.layout() else {
             return vec![Log {
@@ -176,13 +177,13 @@ impl Site {
         self.regions.pass(ms, ms.div_ceil(10));
     }
 
-    /// Pumps and brokers get a part of their work done.
+    /// Advances time and runs a random number of steps of the brokers and replication senders.
     pub(super) fn run_some(&mut self, rng: &mut Rng) {
         self.regions.advance(rng.range(1, 400));
         (0..rng.pick(&[0, 30, 600]).unwrap()).for_each(|_| self.regions.random_step(rng));
     }
 
-    /// Mends all links, and waits until no region shows a replication backlog.
+    /// Restores all network links, and waits until no region reports a replication backlog.
     pub(super) fn settle(&mut self) {
         let count = self.plan.regions;
         (0..count * count).for_each(|it| self.regions.set_reachable(it / count, it % count, true));
@@ -235,7 +236,7 @@ impl Site {
         }
     }
 
-    /// Adds a region to all lists, and returns it.
+    /// Adds the next region to every region's replication clusters, and returns its index.
     pub(super) fn join(&mut self) -> usize {
         self.listed += 1;
         (0..self.listed).for_each(|region| self.configure(region));
@@ -247,10 +248,11 @@ impl Site {
         self.configure(region);
     }
 
-    /// The other regions send what this one has lost, as `replication-gap` advises.
+    /// Makes the other regions resend the messages that `region` has lost, as the `replication-gap`
+    /// diagnosis advises.
     pub(super) fn fill_gaps(&mut self, region: usize) {
         for other in (0..self.listed).filter(|it| *it != region) {
-            // A replicator without a gap refuses.
+            // A replicator whose target has lost nothing rejects the reset.
             self.rewind(other, TOPIC, &format!("pulsar.repl.{}", NAMES[region]));
         }
     }

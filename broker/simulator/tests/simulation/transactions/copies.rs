@@ -69,7 +69,8 @@ impl Consumer {
         assert_eq!(txn::error(&self.call(&txn::end(id, commit))), None);
     }
 
-    /// One ACK with an id for each set of messages that are left; 0 is the whole entry. False for a conflict.
+    /// Sends one transactional ACK with an id for each ack set in `sets`, where 0 means the whole
+    /// entry. Returns `false` on a conflict.
     fn ack_as(&mut self, kind: AckType, id: Txn, sets: &[i64], batch_size: Option<i32>) -> bool {
         let mut command = txn::ack(id, 1, self.entry.clone());
         let ack = command.ack.as_mut().unwrap();
@@ -157,7 +158,8 @@ fn an_id_without_a_size_has_to_add_a_message_and_one_with_a_size_must_repeat_non
     for (kind, commits_between) in KINDS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let mut it = Consumer::new(kind, Some(3));
         let mut id = it.begin(TIMEOUT_MS);
-        // The growing sets of the Go client, and its closing whole entry.
+        // Acknowledge as the Go client does: ack sets that cover more and more messages, and
+        // finally the whole entry.
         for set in [0b110, 0b100, 0] {
             assert!(it.ack(id, &[set], None), "{kind:?}: {set:b}");
             if commits_between {

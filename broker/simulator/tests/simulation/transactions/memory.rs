@@ -1,4 +1,4 @@
-//! What transactions take of the account, and of a coordinator's bounds.
+//! The memory that transactions use, and a coordinator's limits.
 
 use vela_engine::admin::transactions::{TransactionAnswer, TransactionRequest, coordinator_topic};
 use vela_engine::admin::{Answer, TopicRequest};
@@ -22,7 +22,7 @@ fn ask(world: &mut World, request: TransactionRequest) -> Option<TransactionAnsw
     }
 }
 
-/// Whether the role gets a transaction with so many names of 4 KB.
+/// Returns whether the role can open a transaction and add `names` topics with 4 KB names to it.
 fn begin(world: &mut World, role: &str, names: usize) -> bool {
     let (role, timeout_ms) = (role.into(), TIMEOUT_MS);
     let Some(TransactionAnswer::Opened(txn)) =

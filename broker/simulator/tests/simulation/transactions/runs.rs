@@ -11,7 +11,8 @@ use vela_simulator::{World, WorldConfig};
 
 const INPUTS: u64 = 16;
 
-/// What is done to the brokers, and what they have delivered meanwhile.
+/// A randomized run: the faults applied to the brokers, and the messages that they have delivered
+/// meanwhile.
 struct Run {
     site: Site,
     rng: Rng,
@@ -59,7 +60,7 @@ impl Run {
         self.site.advance(ms);
     }
 
-    /// Notes what the observer got, and begins to read an output anew.
+    /// Records the messages that the observer received, and starts reading an output topic again.
     fn observe(&mut self) {
         if let Some((at, client)) = self.observer.take() {
             let got = self.site.world(at).take(client.peer);
@@ -81,7 +82,8 @@ impl Run {
     }
 
     fn disturb(&mut self, steps: u64) {
-        // The same chances for each step of one broker and for a round over several.
+        // Scale the fault rate, so that a step of one broker and a round over several brokers have
+        // the same chance of a fault.
         let pace = self.site.alive().len() as u64 * 2 - 1;
         for _ in 0..steps {
             match self.rng.below(1500) {
@@ -109,7 +111,7 @@ impl Run {
         all
     }
 
-    /// The workers go on undisturbed until each input is committed.
+    /// Lets the workers run without faults until every input is committed.
     fn finish(&mut self) {
         let deadline = self.now + 100 * TIMEOUT_MS;
         while self.committed().len() < INPUTS as usize
@@ -125,7 +127,8 @@ impl Run {
         self.workers
             .iter_mut()
             .for_each(|it| it.hang_up(&mut self.site));
-        // A topic that has joined after the end asks for the outcome within a minute.
+        // A topic that joined after its transaction ended asks the coordinator for the outcome
+        // within a minute.
         for _ in 0..70 {
             self.advance(1000);
             self.site.settle();

@@ -8,12 +8,12 @@ use vela_simulator::World;
 use vela_simulator::brokers::Brokers;
 use vela_simulator::rng::Rng;
 
-/// Brokers that are started in a run, at most.
+/// Maximum number of brokers started in one run.
 const BROKERS_MAX: usize = 7;
 
 pub(super) enum Site {
     One(Box<World>),
-    /// With those that are alive.
+    /// A cluster, with the indexes of the brokers that are alive.
     Many(Box<Brokers>, Vec<usize>),
 }
 
@@ -71,7 +71,7 @@ impl Site {
         }
     }
 
-    /// A shard begins to move, unless it is moving.
+    /// Starts moving a random shard, unless it is already moving.
     pub(super) fn move_shard(&mut self, rng: &mut Rng) -> bool {
         let shard = rng.below(self.world(0).config.shards.into()) as u32;
         match self {
@@ -90,7 +90,7 @@ impl Site {
         }
     }
 
-    /// A broker dies. In a cluster, a new one takes its shards.
+    /// Crashes a broker. In a cluster, a new broker takes over its shards.
     pub(super) fn crash(&mut self, rng: &mut Rng) -> bool {
         match self {
             Site::One(world) => world.crash(|_, _| {

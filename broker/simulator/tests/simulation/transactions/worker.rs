@@ -39,21 +39,21 @@ pub(super) fn output(input: &str, txn: Txn) -> String {
 
 #[derive(Default)]
 pub(super) struct Worker {
-    /// Its connections, by broker.
+    /// The worker's connections, by broker.
     links: BTreeMap<usize, Client>,
     steps: VecDeque<Step>,
-    /// The broker whose answer to the first step it awaits, and since when.
+    /// The broker from which the response to the current step is awaited, and since when.
     awaited: Option<(usize, u64)>,
     input: Option<Got>,
     txn: Txn,
-    /// The outputs of the transactions that it was told are committed.
+    /// The outputs of the transactions whose commit was confirmed to the worker.
     pub(super) committed: Vec<String>,
-    /// Every transaction that it has opened.
+    /// Every transaction that the worker has opened.
     pub(super) opened: Vec<Txn>,
 }
 
 impl Worker {
-    /// Whether it does not know yet how its transaction has ended.
+    /// Returns whether the worker is still waiting for the outcome of its commit.
     pub(super) fn is_committing(&self) -> bool {
         self.steps.front() == Some(&Step::Commit)
     }
@@ -133,7 +133,7 @@ impl Worker {
     fn hear(&mut self, site: &mut Site, answer: &BaseCommand) {
         let (step, kind) = (self.steps[0], Type::try_from(answer.r#type).unwrap());
         match (step, kind, txn::error(answer)) {
-            // It has timed out. Any other error leaves the outcome open.
+            // The transaction has timed out. Any other error leaves the outcome unknown.
             (Step::Commit, Type::EndTxnResponse, Some(ServerError::TransactionNotFound)) => {}
             (_, _, Some(ServerError::InvalidTxnStatus)) => panic!("{step:?}: {answer:?}"),
             (_, Type::CloseProducer | Type::CloseConsumer, _) | (_, _, Some(_)) => {

@@ -1,4 +1,4 @@
-//! Random admin calls. Most fit what their name is just now, so that they get past their checks.
+//! Random admin calls. Most suit the current kind of their topic, so that they pass validation.
 
 use serde_json::{Value, json};
 use vela_control::audit::Actor;
@@ -75,7 +75,7 @@ fn draw(scene: &Scene, name: &TopicName) -> AdminCall {
                 Change::Rebucket(a, 3),
             ]))
         }
-        // So that some topics live until their empty segments are retired.
+        // Never delete this topic, so that some topics live until their empty segments are retired.
         (Some(_), _) if name.local() == "x1" => scene.any(&[Register, Unsubscribe, Unsubscribe]),
         (Some(_), _) => scene.any(&[Register, Register, Unsubscribe, DeleteScalable]),
         (None, Some(count)) => scene.any(&[
@@ -99,7 +99,8 @@ fn draw(scene: &Scene, name: &TopicName) -> AdminCall {
     }
 }
 
-/// Each call is refused if an earlier one has succeeded, or if the one before it has failed.
+/// Creates the cluster, tenant and namespace. Errors are ignored, since each call is rejected if it
+/// has succeeded earlier or if the previous step failed.
 async fn create_namespace(control: &Control, grant: Document) -> Result<()> {
     drop(clusters::create(control, &control.cluster, Document::new()).await);
     let tenant = document(json!({ "allowedClusters": [*control.cluster] }));
@@ -189,7 +190,8 @@ pub(super) async fn make_one(scene: &Scene) {
         );
     }
     match outcome {
-        // Without an intent it may take effect at any later time.
+        // Without a stored intent, a call with an unknown outcome may take effect at any later
+        // time.
         Err(error) if error.kind() == vela_control::ErrorKind::OutcomeUnknown => {
             servers.count("unknown outcomes")
         }

@@ -1,4 +1,5 @@
-//! A broker that stalls in an admin call, and goes on when another has completed it.
+//! A broker stalls during an admin call, and continues after another broker has completed that
+//! call.
 
 use std::rc::Rc;
 
@@ -13,7 +14,8 @@ fn name() -> TopicName {
     TopicName::parse("x").unwrap()
 }
 
-/// Whether the topic that was made anew is still there, if the broker has stalled so long after it stored the intent.
+/// Returns whether a recreated topic survives if the deleting broker stalls `stall_after_ms` after
+/// storing its intent to delete the topic.
 fn survives(stall_after_ms: u64, planted: Planted) -> bool {
     let mut config = config(1, planted);
     (config.brokers, config.node.shards) = (2, 1);
@@ -26,7 +28,7 @@ fn survives(stall_after_ms: u64, planted: Planted) -> bool {
     let mut brokers = Vec::from_iter(cluster.processes());
     brokers.sort_by_key(|it| !it.routing.is_here(0));
     let (owner, other) = (Rc::clone(&brokers[0]), Rc::clone(&brokers[1]));
-    // With a key of its own, its deletion has several steps.
+    // Give the topic its own metadata key, so that deleting it takes several steps.
     let create = || {
         let call = owner.admin(async |it| {
             topics::create(it, &name(), &[]).await?;

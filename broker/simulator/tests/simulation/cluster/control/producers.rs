@@ -9,7 +9,7 @@ use vela_simulator::client::say;
 use super::super::opening::{ask, connect_any, try_open};
 use super::Scene;
 
-/// A message that stays until another deletion of its name begins.
+/// A confirmed message, which must remain until the next deletion of its topic name begins.
 #[derive(Clone, Debug)]
 pub(super) struct Receipt {
     name: TopicName,
@@ -69,7 +69,8 @@ pub(super) async fn publish(scene: &Scene) {
     }
 }
 
-/// The answer of the broker that has owned a topic from the request until now.
+/// Sends a request to a topic's owner. Returns the response only if that broker owned the topic
+/// throughout.
 async fn ask_owner(scene: &Scene, topic: &TopicName, request: TopicRequest) -> Option<Answer> {
     let shard = topic.shard(scene.cluster.config.node.shards);
     let owner = || {
@@ -86,7 +87,8 @@ async fn ask_owner(scene: &Scene, topic: &TopicName, request: TopicRequest) -> O
         .filter(|_| owner() == Some(id))
 }
 
-/// Reads up to so many messages back. False if one of them could not be asked for.
+/// Reads back up to `most` confirmed messages. Returns `false` if one of them could not be
+/// requested.
 pub(super) async fn verify(scene: &Scene, most: usize) -> bool {
     for name in &scene.names {
         let deletions = scene.deletions(name);

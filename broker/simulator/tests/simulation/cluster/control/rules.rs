@@ -1,4 +1,4 @@
-//! What must hold of keys and topics.
+//! Invariants of metadata keys and topics.
 
 use std::rc::Rc;
 
@@ -9,7 +9,7 @@ use vela_metadata::keys::KeyOwner;
 
 use super::{NAMESPACE, Scene, producers};
 
-/// The key without which another must not exist.
+/// Returns the parent key that must exist whenever `key` does.
 fn owner_of(key: &str) -> Option<String> {
     let (table, name) = Table::of(key).unwrap();
     let parts = Vec::from_iter(name.split('/'));
@@ -25,7 +25,8 @@ fn owner_of(key: &str) -> Option<String> {
     })
 }
 
-/// While no intent is stored, each key has its owner, and no name has the keys of two kinds.
+/// Checks that, while no multi-step admin operation is in progress, each key's parent exists and no
+/// name has the keys of two kinds of topic.
 pub(super) fn check_keys(scene: &Scene) {
     if scene.has_intents() {
         return;
@@ -49,7 +50,7 @@ pub(super) fn check_keys(scene: &Scene) {
     }
 }
 
-/// Clients find a topic that exists by the keys of its name.
+/// Checks that clients can discover an existing topic through the metadata keys of its name.
 pub(super) fn check_topic(scene: &Scene, topic: &TopicName) {
     let name = TopicName::parse(topic.path()).unwrap();
     let is_found = match (scene.layout(&name), scene.partitions(&name)) {
@@ -65,7 +66,8 @@ pub(super) fn check_topic(scene: &Scene, topic: &TopicName) {
     );
 }
 
-/// Waits until no intent is stored while all topics are listed, and checks everything.
+/// Lists all topics during a period with no multi-step admin operation in progress, and checks all
+/// invariants.
 pub(super) async fn check_at_rest(scene: Rc<Scene>) {
     let begun = || (!scene.has_intents()).then(|| scene.servers().books.borrow().intents.len());
     loop {

@@ -20,7 +20,8 @@ pub(super) async fn consume(pipeline: Rc<Pipeline>, topic: &'static str) {
     loop {
         let (connection, mut acks) = (open(cluster, topic, None, &subscribe).await, Vec::new());
         connection.say(&say::flow(1, 1 + servers.below(10) as u32));
-        // At the end it stays for long, so that a new connection does not make up for a missed timer.
+        // At the end of the run, keep the connection for a long time, so that a reconnect does not
+        // mask a missed timer.
         let patience = || PATIENCE_MS * if pipeline.is_ending.get() { 10 } else { 2 };
         while let Ok(incoming) = connection.next(servers.now() + patience()).await
             && incoming.command.close_consumer.is_none()
@@ -74,7 +75,7 @@ fn note(pipeline: &Pipeline, topic: &'static str, got: &Got, broker: u64) {
     }
 }
 
-/// One compaction. False if a move or a take-over has ended it.
+/// Runs one compaction. Returns `false` if a shard move or a takeover interrupted it.
 pub(super) async fn compact(pipeline: &Pipeline) -> bool {
     let (cluster, name) = (&pipeline.cluster, TopicName::parse(COMPACTED).unwrap());
     let has_begun = |answer| matches!(answer, Answer::Done);

@@ -32,7 +32,8 @@ impl<'a> Producer<'a> {
         }
     }
 
-    /// `None` if the message's transaction is not open.
+    /// Sends a message until it gets a response. Returns `None` if the message's transaction is not
+    /// open.
     async fn send(&mut self, mut metadata: MessageMetadata, text: &str) -> Option<()> {
         let cluster = &self.pipeline.cluster;
         metadata.producer_name.clone_from(&self.name);
@@ -77,7 +78,8 @@ impl<'a> Producer<'a> {
     }
 }
 
-/// Keeps the workers supplied. The payload of an entry is the number of its first input.
+/// Publishes input messages for the workers. The payload of an entry is the number of its first
+/// input.
 pub(super) async fn feed(pipeline: Rc<Pipeline>) {
     let (servers, mut producer) = (
         &pipeline.cluster.servers,
@@ -102,7 +104,8 @@ struct Worker<'a> {
     pipeline: &'a Pipeline,
     subscribe: BaseCommand,
     consumer: Option<Connection>,
-    /// Inputs with their ids. It outlives aborts and connections, so it gets second copies.
+    /// The received inputs with their message ids. The queue survives aborts and reconnects, so it
+    /// also collects duplicates.
     queue: VecDeque<(u64, MessageIdData)>,
     producers: [Producer<'a>; 2],
 }
@@ -136,7 +139,8 @@ impl Worker<'_> {
         }
     }
 
-    /// The consumer's next command. `None` if the consumer is closed or silent, and so is given up.
+    /// Returns the next command for the consumer, or `None` if the consumer was closed or timed out
+    /// and is dropped.
     async fn listen(&mut self) -> Option<BaseCommand> {
         let (connection, now) = (self.consumer.take()?, self.pipeline.cluster.servers.now());
         let incoming = connection.next(now + PATIENCE_MS).await.ok()?;
@@ -170,7 +174,8 @@ impl Worker<'_> {
         txn::error(&answer).map_or(Ok(answer), |error| Err(Some(error)))
     }
 
-    /// One transaction, which is committed, aborted or left to its time-out. `None` if it could not begin.
+    /// Runs one transaction, which is committed, aborted or left to time out. Returns `None` if it
+    /// could not be started.
     async fn transact(&mut self) -> Option<()> {
         let (pipeline, servers) = (self.pipeline, &self.pipeline.cluster.servers);
         let timeout_ms = [4000, 12_000, 30_000][servers.below(3) as usize];
@@ -201,7 +206,7 @@ impl Worker<'_> {
         Some(())
     }
 
-    /// Sends the outputs of some inputs, and acknowledges those.
+    /// Within a transaction, publishes the outputs for some inputs and acknowledges those inputs.
     async fn copy(&mut self, txn: Txn) -> Option<Vec<Output>> {
         let (pipeline, servers) = (self.pipeline, &self.pipeline.cluster.servers);
         self.call(&txn::add_topics(

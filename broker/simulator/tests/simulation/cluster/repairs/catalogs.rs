@@ -1,4 +1,4 @@
-//! The same for a cluster whose topics are in catalogs.
+//! `vela check` and `vela repair` on a cluster whose idle topics are stored in catalog files.
 
 use super::super::restores::lose_etcd;
 use super::*;
@@ -25,7 +25,7 @@ fn a_lost_or_damaged_catalog_is_named_and_costs_no_message() {
             // A broker that starts on a damaged catalog may have replaced it before the check.
             assert!(is_named || (moment == 1 && how != Harm::Lose));
         }
-        // Brokers need no repair for one damaged place.
+        // Brokers tolerate damage at a single place in a catalog without a repair.
         let run = &original.copy();
         harm(run, &name, Harm::Flip);
         assert_eq!(original.missing(run, &[]), []);

@@ -28,7 +28,7 @@ fn table(run: &Run) -> Rc<Store> {
     run.cluster.servers.store.open(DATABASE)
 }
 
-/// The messages since the last round.
+/// Returns the payloads of the messages published since the last upload round.
 fn last_round() -> Vec<u8> {
     (0..SHARDS)
         .flat_map(|shard| (56..MESSAGES).flat_map(move |it| payload(shard, it)))
@@ -42,7 +42,7 @@ fn lose_database(run: &Run, answers: bool) {
         .set(if answers { 0 } else { u64::MAX });
 }
 
-/// `vela repair --journal-is-lost`.
+/// Runs `vela repair --journal-is-lost`.
 fn give_up_database(run: &Run) {
     let operator = || Operator {
         is_journal_lost: true,
@@ -159,7 +159,8 @@ fn a_journal_whose_record_is_deleted_or_damaged_loses_nothing() {
     }
 }
 
-/// A journal of one object that counts one row, and so many rows. Each has its number in a manifest.
+/// Builds a journal with one bucket object that records one committed row, plus `rows` database
+/// rows. Each row has its number in a manifest.
 fn journal_of_rows(rows: u64, is_open: bool) -> Run {
     let (run, url) = (stopped(0, None, false), DATABASE.into());
     run.cluster.servers.books.borrow_mut().is_closed = true;
@@ -196,7 +197,7 @@ fn journal_of_rows(rows: u64, is_open: bool) -> Run {
     run
 }
 
-/// Whether the journal counts as fenced, and the number of the last row that counts.
+/// Reads the journal. Returns whether it counts as fenced, and the number of its last valid row.
 fn read(run: &Run, fences: bool) -> (bool, u64) {
     let bucket = Client(Link::new(&run.cluster.servers));
     finish(run, async move {

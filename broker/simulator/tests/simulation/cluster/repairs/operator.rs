@@ -1,4 +1,4 @@
-//! The commands, as an operator runs them.
+//! Runs `vela check` and `vela repair` as an operator would.
 
 use std::rc::Rc;
 
