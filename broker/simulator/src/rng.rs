@@ -1,6 +1,6 @@
 //! A small generator of numbers from a seed (SplitMix64).
 
-/// The same seed gives the same numbers.
+/// A deterministic random number generator: the same seed yields the same numbers.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 

@@ -22,7 +22,7 @@ pub fn policies_key(topic: &str) -> String {
 }
 
 impl WorldConfig {
-    /// The default configuration with so many cores and shards.
+    /// Returns the default configuration with the given numbers of cores and shards.
     pub fn sized(cores: CoreId, shards: u32) -> Self {
         WorldConfig {
             cores,

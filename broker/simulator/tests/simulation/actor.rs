@@ -85,7 +85,7 @@ pub struct Actor {
     pub stats_seen: u64,
 }
 
-/// What all clients share.
+/// The state shared by all simulated clients.
 pub struct Shared {
     /// Whether permits are checked before every entry on all subscription types.
     pub precise: bool,

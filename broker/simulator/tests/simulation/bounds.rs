@@ -22,7 +22,7 @@ fn pages() -> String {
 /// A row of the table.
 #[derive(Debug)]
 struct Row<'a> {
-    /// What is bounded.
+    /// The description of the limited resource.
     what: &'a str,
     /// The documented limit, such as `1,000 per turn`, `64 KiB`, `none` or `auto`.
     bound: &'a str,
@@ -128,7 +128,7 @@ fn setting(name: &str) -> Option<u64> {
     ))
 }
 
-/// What is wrong with a row, if anything.
+/// Checks a table row against the code, and returns a description of the mismatch, if any.
 fn wrong(row: &Row<'_>) -> Option<String> {
     let value = match row.set_by.split_once(' ') {
         Some((path, name)) => {

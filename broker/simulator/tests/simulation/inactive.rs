@@ -198,7 +198,7 @@ fn who_comes_while_a_topic_goes_is_told_to_come_again() {
 struct Actor {
     peer: Option<Peer>,
     next: u64,
-    /// What each request asked for: the topic, and whether it is a producer.
+    /// By request id: the topic, and whether the request opens a producer.
     asked: BTreeMap<u64, (usize, bool)>,
     /// By producer id: the topic, and whether the producer is open.
     producers: BTreeMap<u64, (usize, bool)>,

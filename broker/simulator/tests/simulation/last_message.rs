@@ -7,7 +7,7 @@ use super::restart::small;
 use vela_simulator::World;
 use vela_simulator::client::{Client, say};
 
-/// What the admin API reports about a topic's last entry, ledgers and cursors, as text.
+/// Returns the admin API's report on a topic's last entry, ledgers and cursors, as text.
 pub fn admin_view(world: &mut World, topic: &str) -> String {
     let Some(Answer::Id { position, batch }) = world.ask(topic, TopicRequest::LastMessageId) else {
         return "no topic".into();
@@ -32,7 +32,8 @@ pub fn admin_view(world: &mut World, topic: &str) -> String {
 
 type At = (u64, u64);
 
-/// What a reader observes: the last message id, its batch index, the cursor's position, and the number of messages.
+/// Returns a reader's view of the topic: the last message id, its batch index, the cursor's
+/// position, and the number of messages.
 fn client_view(world: &mut World, topic: &str) -> (At, i32, Option<At>, usize) {
     let mut client = Client::connect(world, 0);
     let mut reader = say::subscribe(topic, "look", false, 7, 70);

@@ -144,7 +144,8 @@ fn a_connection_cannot_open_without_end() {
         assert_eq!(error, ServerError::NotAllowedError);
         assert!(text.contains("maxClientsPerConnection is 4"), "{text}");
     }
-    // A repeated request does not count; another connection has its own limit; a close makes room.
+    // A repeated request does not count, another connection has its own limit, and closing a
+    // consumer frees a slot.
     client.producer(&mut world, &topic, 2);
     Client::producing(&mut world, 0, &topic);
     client.close_consumer(&mut world, 1);

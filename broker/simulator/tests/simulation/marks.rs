@@ -200,7 +200,7 @@ fn a_cluster_keeps_no_mark_until_all_its_brokers_are_upgraded() {
     }
 }
 
-/// Every 30 entries the source is replaced by a copy, whose ledger ids begin anew.
+/// Every 30 entries, the source is replaced by a restored copy that reuses ledger ids.
 #[test]
 fn every_entry_is_stored_once_across_crashes_and_restores_of_the_source() {
     for seed in seeds(8) {

@@ -14,7 +14,7 @@ pub struct Sent {
     pub batch: Option<i32>,
     /// The earliest time of delivery, where messages are delayed; 0 = at once.
     pub due: u64,
-    /// Its receipt has arrived: the message must never be lost.
+    /// Whether the receipt has arrived, so that the message must never be lost.
     pub receipt: bool,
     /// Whether the SEND was rejected, so that the message must never be delivered.
     pub refused: bool,

@@ -79,7 +79,8 @@ fn read_all(world: &mut World, client: &mut Client, topic: &str) {
     client.flow(world, 8, 1000);
 }
 
-/// Readers do not retain ledgers. A Shared reader can still acknowledge messages of a deleted ledger, which makes room.
+/// Readers do not retain ledgers. A Shared reader can still acknowledge messages of a deleted
+/// ledger, which lowers its unacked count.
 #[test]
 fn what_is_held_of_a_ledger_that_is_gone_can_be_acknowledged() {
     let mut config = small();
@@ -449,7 +450,8 @@ fn a_producer_that_is_closed_while_it_is_opened_is_refused() {
     }
 }
 
-/// An older block may still be written when a newer one finds the disk full. That does not mean that there is room.
+/// An older block's write may still succeed after a newer block has found the disk full. That does
+/// not mean that the disk has free space.
 #[test]
 fn a_full_disk_refuses_until_what_it_refused_is_written() {
     let (mut world, _, mut client) = World::new(WorldConfig::sized(1, 1)).with_producer(0);

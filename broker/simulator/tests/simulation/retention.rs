@@ -1,4 +1,4 @@
-//! What a topic keeps of acknowledged messages, by time and by size.
+//! Retention of acknowledged messages, by time and by size.
 
 use vela_engine::admin::TopicRequest;
 use vela_engine::metadata::grace;

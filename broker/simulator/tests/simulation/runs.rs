@@ -68,7 +68,8 @@ fn random_runs_keep_every_promise() {
 }
 
 /// Runs up to 200 seeds, starting at 0, until an injected fault has been detected three times.
-/// Returns counts of the runs, including how many detected it.
+/// Returns the number of runs that detected it, the number of runs, and how often it triggered
+/// unnoticed.
 fn hunt(fault: Fault) -> (u64, u64, u64) {
     let wanted = if std::env::var_os("VELA_SIM_COUNT").is_some() {
         u64::MAX

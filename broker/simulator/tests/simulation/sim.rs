@@ -495,7 +495,7 @@ impl Run {
         );
     }
 
-    /// What the admin API reports about each topic's end.
+    /// Returns the admin API's report on the end of each topic.
     fn ends(&mut self) -> Vec<String> {
         let topics = self.shared.topics.iter();
         topics

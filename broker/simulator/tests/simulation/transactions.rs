@@ -90,7 +90,7 @@ impl Scene {
         txn::error(&client.expect(&mut self.world, Type::EndTxnResponse).command)
     }
 
-    /// What subscription `s` of a topic has for a new consumer.
+    /// Returns the payloads that a new consumer of a topic's subscription `s` receives.
     fn left(&mut self, topic: &str) -> Vec<String> {
         let mut client = Client::connect(&mut self.world, 0);
         client.subscribe(&mut self.world, topic, "s", topic == self.input, 1);

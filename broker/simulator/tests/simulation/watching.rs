@@ -219,7 +219,7 @@ fn nothing_falls_between_the_list_and_the_updates() {
             .collect();
         watcher.say(&mut world, &say::watch(5, 1, NAMESPACE, A, None));
         let mut names = Vec::new();
-        // The topics are created after so many steps, to cover every point of the exchange.
+        // The topics are created after `skip` steps, to cover every point of the exchange.
         world.run_steps(skip);
         for (core, maker) in makers.iter_mut().enumerate() {
             for other in 0..2 {

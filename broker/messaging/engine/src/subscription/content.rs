@@ -10,7 +10,7 @@ use crate::context::Context;
 use vela_log::sorted::REMOVED;
 use vela_log::{Position, Read, ReadHint, TopicState};
 
-/// What the metadata of a stored entry means for dispatch.
+/// The classification of a stored entry for dispatch, based on its metadata.
 pub(crate) enum Content {
     /// Messages, or a part of one.
     Messages(Messages),

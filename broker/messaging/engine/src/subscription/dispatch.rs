@@ -372,7 +372,8 @@ impl DispatchPass<'_, '_> {
             .unwrap_or_default();
         let Some(permits) = Permits::finalize(content.count, &ack_set) else {
             if self.sub.unreserved(self.log.state, position).is_some() {
-                // What is left of the set lies beyond the batch, and an abort may still bring messages back.
+                // The ack set's remaining bits lie beyond the batch. Skip the entry without acknowledging it, because a
+                // transaction abort may still release messages.
                 return self.pass(position, source);
             }
             // The entry's consumers have acknowledged each of its messages.

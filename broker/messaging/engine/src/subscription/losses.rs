@@ -4,7 +4,8 @@
 //! A consumer's pending entries also include messages that it has only prefetched or has just
 //! finished. So its oldest entries become *suspects*, and a consumer that receives a suspect gets
 //! no further entry until it has handled that one (a *trial*). A loss is counted only for a message
-//! that was the consumer's only pending message.
+//! that was the consumer's only pending message, or for the first suspect once its trial has timed
+//! out.
 
 use std::collections::BTreeMap;
 

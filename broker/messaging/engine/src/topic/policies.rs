@@ -97,8 +97,7 @@ impl Topic {
         }
     }
 
-    /// Applies the policies now if the topic is used before its shard's periodic pass has applied
-    /// them.
+    /// Applies the policies now if the topic is used before its shard has applied them.
     pub(crate) fn ensure_policies(&mut self, cx: &mut TopicContext<'_>) {
         if self.limits.is_none() {
             self.apply_policies(cx);

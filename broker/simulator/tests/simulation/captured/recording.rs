@@ -41,7 +41,7 @@ pub enum What {
 #[derive(Clone, Debug)]
 pub struct Wire {
     pub command: BaseCommand,
-    /// What follows the command of a SEND or MESSAGE.
+    /// The message that follows the command in a SEND or MESSAGE frame.
     pub content: Option<Content>,
     /// The whole frame, as it was on the wire; empty where only its parts are known.
     pub frame: Vec<u8>,

@@ -78,7 +78,8 @@ impl Table {
         assert_eq!(self.backlog(), (0, 0), "{how:?}");
     }
 
-    /// What a consumer of the view gets from `s` after a crash.
+    /// Crashes the broker, and returns the messages that a `readCompacted` consumer of `s` then
+    /// receives.
     fn after_crash(&mut self) -> Vec<Got> {
         self.crash(|_, _| Kept::Nothing);
         self.subscribe(true, None);

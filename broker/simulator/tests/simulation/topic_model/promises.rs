@@ -1,4 +1,5 @@
-//! What applications may see of a topic that has one durable subscription, in each of its regions.
+//! The guarantees that applications get from a topic with one durable subscription, in each of its
+//! regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

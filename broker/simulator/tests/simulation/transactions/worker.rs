@@ -1,4 +1,5 @@
-//! A client that takes an input and writes it to all outputs in one transaction, and begins anew after any failure.
+//! A client that consumes an input message and writes it to all output topics in one transaction,
+//! and starts over after any failure.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -101,7 +101,8 @@ impl<'a> Diagnosis<'a> {
         self.examined >= PAGE_ITEMS
     }
 
-    /// Examines a topic, or only its subscriptions from `from` on. Returns the first that the page has no room for.
+    /// Examines a topic, or only its subscriptions from `from` on. Returns the name of the first
+    /// subscription that does not fit on the page, if any.
     pub(crate) fn topic(
         &mut self,
         topic: &Topic,

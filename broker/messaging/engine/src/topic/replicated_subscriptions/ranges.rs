@@ -141,7 +141,7 @@ impl SourceRanges {
     }
 }
 
-/// What the ranges of a marker mean.
+/// The meaning of the entry ranges in an acknowledgment marker.
 #[derive(Copy, Clone, Eq, PartialEq, Debug, Enumeration)]
 #[repr(i32)]
 pub(super) enum AckKind {
