@@ -1,16 +1,18 @@
 //! Makes glibc's allocator give freed memory back to the kernel. Other allocators are left as they are.
 #![allow(unsafe_code)]
 
-/// The working size above which huge pages waste too little to matter, and the thresholds grow no more.
+/// The working memory size in bytes above which huge pages waste too little to matter, and the
+/// malloc thresholds stop growing.
 const SMALL: u64 = 1 << 30;
-/// glibc's own thresholds, before it raises them.
+/// glibc's initial `mmap` and trim thresholds in bytes, before it raises them dynamically.
 const LOW_THRESHOLD: u64 = 128 << 10;
 
-/// Fits the allocator to a broker that is to stay within `working_size` bytes.
+/// Tunes the allocator for a broker that should stay within `working_size` bytes.
 ///
-/// By default, one large allocation raises glibc's thresholds for good: the heap of each thread then keeps up to
-/// 64 MiB free at its top, which not even [`trim`] returns, and a vector of up to 32 MiB is copied when it grows.
-/// Until then they are so low that most buffers of a read get new pages from the kernel.
+/// By default, one large allocation permanently raises glibc's thresholds. Each thread's heap then
+/// keeps up to 64 MiB free at its top, which not even [`trim`] returns, and a vector of up to 32
+/// MiB is copied when it grows. Before that, the thresholds are so low that most read buffers get
+/// new pages from the kernel.
 pub fn tune(working_size: u64) {
     // With huge pages, each thread's stack and heap would take 2 MiB at least.
     if working_size <= SMALL
@@ -21,12 +23,12 @@ pub fn tune(working_size: u64) {
     keep_freed_buffers(working_size);
 }
 
-/// Lets each heap keep freed buffers for the next ones, which saves page faults.
+/// Lets each heap keep freed buffers for reuse, which avoids page faults.
 pub(super) fn keep_freed_buffers(working_size: u64) {
     set_thresholds(working_size.min(SMALL) / 64);
 }
 
-/// Has buffers go back to the kernel as they are freed.
+/// Makes the allocator return buffers to the kernel as soon as they are freed.
 pub(super) fn return_freed_buffers() {
     set_thresholds(LOW_THRESHOLD);
 }
@@ -43,7 +45,7 @@ fn set_thresholds(bytes: u64) {
     }
 }
 
-/// Gives the free pages within all heaps back. Each heap is locked meanwhile.
+/// Returns the free pages of all heaps to the kernel. Each heap is locked while it is trimmed.
 pub(super) fn trim() {
     // SAFETY: `malloc_trim` is thread-safe, and touches only free memory.
     #[cfg(target_env = "gnu")]

@@ -1,4 +1,5 @@
-//! What the cores store through, opened for either kind of broker.
+//! Opens the storage and metadata services that the cores use, for a standalone broker or a cluster
+//! member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,23 +28,24 @@ use super::start::to_usize;
 use super::upgrade::DirectoryFormat;
 use super::{allocator, bootstrap, bucket};
 
-/// See the module.
+/// The storage and metadata services that the cores use, for a standalone broker or a cluster
+/// member.
 pub(super) struct Backend {
     pub(super) dynamic: Arc<Dynamic>,
     pub(super) intake: Arc<Intake>,
     pub(super) gauge: Gauge,
     pub(super) routing: Arc<RoutingTable>,
-    /// By core, as are the channels.
+    /// The storage host of each core. Like `channels`, this is indexed by core.
     pub(super) hosts: Vec<Arc<Host>>,
     pub(super) channels: Vec<MetaChannel>,
     pub(super) store: Arc<SharedMeta>,
-    /// What the cores begin with. In a cluster that is nothing.
+    /// The shards that the cores start with. Empty in a cluster, where shards are assigned later.
     pub(super) shards: Vec<OpenShard>,
     pub(super) metadata: Metadata,
-    /// The first epoch of this start in the data directory.
+    /// The first epoch that this startup has allocated in the data directory.
     pub(super) epoch: Option<u64>,
     pub(super) format: Option<Arc<DirectoryFormat>>,
-    /// The backup of the data directory.
+    /// The service that backs up the data directory to a bucket.
     pub(super) bucket: Option<Service>,
     pub(super) report: Option<Report>,
     pub(super) member: Option<Member>,
@@ -61,7 +63,7 @@ fn start_hosts(
 }
 
 impl Backend {
-    /// Recovers the shards of a data directory.
+    /// Opens the backend of a standalone broker, recovering the shards of its data directory.
     pub(super) fn of_directory(
         settings: &Settings,
         profile: &Profile,
@@ -109,7 +111,7 @@ impl Backend {
         })
     }
 
-    /// Starts the node of a cluster.
+    /// Opens the backend of a cluster member, starting its cluster node.
     pub(super) fn of_cluster(
         settings: &Settings,
         found: &Found,
@@ -153,7 +155,8 @@ impl Backend {
     }
 }
 
-/// The limiter and settings of inbound memory. They follow the dynamic settings and the gauge.
+/// Creates the limiter and the settings for inbound memory. Both follow the dynamic settings and
+/// the memory measurements (`Gauge`).
 fn intake(dynamic: &Dynamic, cores: u16) -> Result<(Arc<Intake>, Gauge), StartError> {
     let settings = &*dynamic.settings();
     let memory = Arc::new(BufferMemory::new(buffer_budget(settings)));

@@ -1,8 +1,9 @@
-//! The thread beside each core that reads old entries, sorts and merges.
+//! The background thread of each core, which runs cold reads, sorts and merges.
 //!
-//! It runs a glommio executor with direct IO and a task queue for each kind of work, whose shares divide the thread's
-//! time. The thread has a lower priority than its core. It makes the executor when its first task arrives, and hands its
-//! tasks to threads with plain file calls where io_uring is forbidden or the executor cannot be made.
+//! The thread runs a glommio executor with direct I/O and one task queue per kind of work. The
+//! queues' shares divide the thread's time, and the thread has a lower priority than its core. The
+//! executor is created when the first task arrives. If io_uring is forbidden or the executor cannot
+//! be created, tasks go to threads that use blocking file calls.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -30,17 +31,22 @@ use super::raw;
 use super::reactor::Kind;
 use super::read_window::{PIECE, PublishCount, ReadWindow};
 
-/// Cold reads that a core has under way at once, and as many of the log; the others wait.
+/// Maximum number of concurrent cold reads per core, separately for table reads and log range
+/// reads. Further reads wait.
 const READS_MAX: u64 = 8;
-/// glommio 0.9 parks although tasks are ready if its preemption timer expires just before it runs them, which is common
-/// on a thread that shares its CPU. So that timer is out of reach. Jobs give way at each read and write instead.
+/// The executor's preemption interval, set so high that it never fires. glommio 0.9 parks despite
+/// ready tasks if its preemption timer expires just before it runs them, which is common on a
+/// shared CPU. Jobs yield at each read and write instead.
 const PREEMPT: Duration = Duration::from_secs(3600);
-/// Timers that end such a park all the same. One would not do: it may be the task that is ready.
+/// Intervals of timers that wake the executor if it parks despite ready tasks. A single timer is
+/// not enough, because its own task may be the ready task.
 const HEARTBEATS_MS: [u64; 3] = [50, 800, 12_800];
-/// The least memory that glommio registers with the kernel, bytes. Larger buffers come from the heap.
+/// The minimum I/O memory in bytes that glommio registers with the kernel. Larger buffers are
+/// allocated from the heap.
 const IO_MEMORY: usize = 64 << 10;
 
-/// Starts the thread for a core. It ends when the returned value is dropped. The thread inherits the caller's CPUs.
+/// Starts the background thread for a core. The thread inherits the caller's CPU affinity, and
+/// exits when the returned value is dropped.
 pub(super) fn start(core: u16, reactor: Kind, published: PublishCount) -> io::Result<Dispatch> {
     let (sender, mut tasks) = unbounded_channel::<Task>();
     let serve = move || {
@@ -68,7 +74,8 @@ pub(super) fn start(core: u16, reactor: Kind, published: PublishCount) -> io::Re
     }))
 }
 
-/// glommio ends the process if it cannot ask a ring for its operations, or if one that it knows is missing.
+/// Checks that io_uring supports all operations that glommio needs. glommio itself aborts the
+/// process if probing fails or an operation is missing.
 fn probe_ring() -> io::Result<()> {
     let mut probe = io_uring::Probe::new();
     io_uring::IoUring::new(2)?
@@ -83,7 +90,7 @@ fn probe_ring() -> io::Result<()> {
 fn executor(core: u16) -> Option<LocalExecutor> {
     let builder = LocalExecutorBuilder::new(Placement::Unbound);
     let builder = builder.io_memory(IO_MEMORY).preempt_timer(PREEMPT);
-    // No thread for calls that block: the disk threads make those.
+    // Create no blocking thread pool, because the broker's disk threads make the blocking calls.
     let builder = builder.blocking_thread_pool_placement(PoolPlacement::Custom(Vec::new()));
     let made = probe_ring().and_then(|()| builder.make().map_err(io_error));
     made.inspect_err(|error| {
@@ -92,7 +99,7 @@ fn executor(core: u16) -> Option<LocalExecutor> {
     .ok()
 }
 
-/// One kind of work: its task queue, and the tasks that may run at once.
+/// The task queue and the concurrency limit for one kind of background work.
 struct Lane {
     queue: glommio::TaskQueueHandle,
     places: Rc<Semaphore>,
@@ -128,7 +135,8 @@ fn serve_on(
     first: Task,
     tasks: &mut UnboundedReceiver<Task>,
 ) {
-    // Publishes may wait for a sort, and consumers for a read. Nothing waits for a merge.
+    // Merges get a smaller share: publishes may wait for a sort and consumers for a read, but
+    // nothing waits for a merge.
     let [reads, ranges, sorts, merges] = executor.run(async {
         start_heartbeats();
         [
@@ -183,7 +191,7 @@ fn serve_on(
                 }
             }
             worker.close_files();
-            // The files are closed by the next round of the ring.
+            // Sleep briefly, because the files are closed only in the ring's next iteration.
             sleep(Duration::from_millis(1)).await;
         });
     }
@@ -197,15 +205,16 @@ struct DirectIo {
     of_consumers: Vec<glommio::TaskQueueHandle>,
 }
 
-/// glommio's own conversion loses the error's number.
+/// Converts a glommio error, preserving the OS error code, which glommio's own conversion loses.
 fn io_error(error: GlommioError<()>) -> io::Error {
     error
         .raw_os_error()
         .map_or_else(|| error.into(), io::Error::from_raw_os_error)
 }
 
-/// glommio's `DmaFile` prefers a polled ring, on which Linux 5.15 and 6.1 repeat a request forever if it has to be split
-/// (DataDog/glommio#635). A `BufferedFile` uses the ordinary ring, and reads into the same aligned buffers.
+/// Uses `BufferedFile` instead of `DmaFile`. `DmaFile` prefers a polled ring, on which Linux 5.15
+/// and 6.1 retry a request forever if it must be split (DataDog/glommio#635). `BufferedFile` uses
+/// the normal ring, and reads into the same aligned buffers.
 impl FileIo for DirectIo {
     type Direct = BufferedFile;
 

@@ -1,4 +1,4 @@
-//! What a start reads from the data directory, and what the first start writes into it.
+//! Loads the data directory at startup, and initializes it on the first startup.
 
 use super::dynamic::Dynamic;
 use super::error::StartError;
@@ -22,18 +22,18 @@ use vela_metadata::Table;
 const NAMESPACES: [&str; 3] = ["public/default", "public/functions", "pulsar/system"];
 /// The tenants of those namespaces.
 const TENANTS: [&str; 2] = ["public", "pulsar"];
-/// Metadata requests of all cores that may wait.
+/// Maximum number of queued metadata requests from all cores.
 const META_REQUESTS: usize = 1024;
 
-/// Settings that were set while an earlier broker ran, by name.
+/// The dynamic setting overrides that were stored during earlier runs, keyed by setting name.
 type Overrides = BTreeMap<String, String>;
 
-/// The opened metadata store, and what it says of the shards.
+/// The opened metadata store of a data directory, and the shard state recorded in it.
 pub(super) struct Opened {
     pub(super) meta: RedbMeta,
     /// The new epoch of each shard.
     pub(super) epochs: Vec<u64>,
-    /// Whether an earlier start had opened all shards, so that they must be there.
+    /// Whether an earlier startup has opened all shards, so that all shards must exist.
     used: bool,
 }
 
@@ -70,7 +70,8 @@ impl Opened {
     }
 }
 
-/// Opens the metadata store, checks the settings against its record, and takes an epoch for each shard.
+/// Opens the metadata store, checks the settings against the stored settings record, and allocates
+/// a new epoch for each shard.
 pub(super) fn open_metadata(
     data: &DataDir,
     settings: &Settings,
@@ -105,7 +106,7 @@ pub(super) fn open_metadata(
     );
     if let Some(record) = record {
         match meta.put(Table::Settings.all(), record.into(), None) {
-            // Only a running broker can make room.
+            // Continue despite a full disk, because only a running broker can free space.
             Err(error @ MetaError::Full(_)) => {
                 tracing::warn!("the settings are not recorded until the next start: {error}");
                 meta.recover().map_err(fail)?;
@@ -117,10 +118,12 @@ pub(super) fn open_metadata(
     Ok((Opened { meta, epochs, used }, overrides))
 }
 
-/// The file of a data directory with a copy of the [`Record`], for a repair that has to rebuild the metadata.
+/// The name of the file in a data directory that holds a copy of the settings [`Record`], for a
+/// repair that must rebuild the metadata.
 pub const RECORD_COPY: &str = "settings-record";
 
-/// A failure does not stop the start, since only a running broker can make room.
+/// Writes the copy of the settings record. A failure does not abort the startup, because only a
+/// running broker can free disk space.
 fn copy_record(dir: &Path, record: &[u8]) {
     let file = dir.join(RECORD_COPY);
     let is_current = file.is_file() && std::fs::read(&file).is_ok_and(|it| it == record);
@@ -134,8 +137,8 @@ fn copy_record(dir: &Path, record: &[u8]) {
     }
 }
 
-/// Loads the metadata that every engine keeps. All shards must be open: the bootstrap marker tells the next start that
-/// they exist.
+/// Loads the metadata that every engine keeps in memory. All shards must be open first, because the
+/// bootstrap marker written here tells the next startup that they exist.
 fn load_metadata(
     meta: &mut RedbMeta,
     dir: &Path,
@@ -181,7 +184,8 @@ fn bootstrap(meta: &mut RedbMeta, cluster: &str) -> Result<(), MetaError> {
     Ok(())
 }
 
-/// The metadata of a new data directory or cluster, in the order in which it is to be written.
+/// Returns the initial metadata of a new data directory or cluster, in the order in which it must
+/// be written.
 pub(super) fn first_keys(cluster: &str) -> Vec<(String, Bytes)> {
     let tenant = serde_json::json!({ "adminRoles": [], "allowedClusters": [cluster] }).to_string();
     let mut keys = vec![(Table::Cluster.key(cluster), "{}".to_owned())];
@@ -191,7 +195,8 @@ pub(super) fn first_keys(cluster: &str) -> Vec<(String, Bytes)> {
     for name in TENANTS {
         keys.push((Table::Tenant.key(name), tenant.clone()));
     }
-    // Written last, so that the next start continues here if this one is interrupted.
+    // The bootstrap marker is written last, so that the next startup resumes an interrupted
+    // bootstrap.
     keys.push((Table::Bootstrapped.all().to_owned(), "1".to_owned()));
     keys.into_iter()
         .map(|(key, value)| (key, value.into()))
@@ -205,7 +210,7 @@ mod tests {
     use super::*;
     use vela_engine::name::TopicName;
 
-    /// A start loads all metadata that an engine applies when it changes.
+    /// Startup loads every kind of metadata that an engine applies on change.
     #[test]
     fn a_start_loads_policies_of_namespaces_and_topics() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Gives a broker its bucket, if the settings name one.
+//! Starts a standalone broker's backup and offload service, if the settings name a bucket.
 
 use std::path::Path;
 
@@ -10,16 +10,17 @@ use super::error::StartError;
 use super::shards::{segment_bytes, shard_config, share};
 use super::volume::Volume;
 
-/// Bytes of memory for uploads, at most; reading ahead may take as many.
+/// Maximum memory for uploads, in bytes. Read-ahead may use the same amount.
 const MEMORY_MAX: u64 = 40 << 20;
-/// Segments beside one for each shard that must fit on the disk, or publishes wait for offloading.
+/// Number of segments that must fit on the disk in addition to one per shard. Otherwise publishes
+/// wait for offloading.
 const MARGIN_SEGMENTS: u64 = 3;
 
 pub(super) fn refusal(error: impl ToString) -> StartError {
     StartError::Bucket(error.to_string())
 }
 
-/// Starts the bucket's thread. To be called before the logs are opened.
+/// Starts the backup and offload thread. Must be called before the logs are opened.
 pub(super) fn start(settings: &Settings, data: &DataDir) -> Result<Option<Service>, StartError> {
     if settings.storage_url.is_none() {
         data.check_nothing_offloaded()?;

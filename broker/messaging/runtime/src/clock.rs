@@ -1,28 +1,29 @@
-//! The two clocks of the process.
+//! The monotonic clock and the wall clock of the process.
 
 use super::contract::Now;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Reads the clocks; copies agree with each other.
+/// A monotonic clock with a fixed start. All copies return the same time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     start: Instant,
 }
 
 impl Clock {
-    /// A clock at zero.
+    /// Creates a clock that starts at zero now.
     pub(super) fn start() -> Self {
         Self {
             start: Instant::now(),
         }
     }
 
-    /// Microseconds since the start.
+    /// Returns the microseconds since the clock's start.
     pub(super) fn us(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    /// The engine's time for a value that [`Self::us`] has just returned.
+    /// Builds the engine's timestamp from a value that [`Self::us`] has just returned and the
+    /// current wall clock.
     pub(super) fn at(us: u64) -> Now {
         let wall = SystemTime::now()
             .duration_since(UNIX_EPOCH)

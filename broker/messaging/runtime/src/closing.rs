@@ -1,4 +1,5 @@
-//! Closing connections: those that the core drops a few at a time, and those that linger.
+//! Closes connections: drops queued connections a few at a time, and handles lingering connections
+//! until the peer closes.
 
 use super::conn::{Read, Reading, State};
 use super::contract::{CoreEngine, Now, Storage};
@@ -6,15 +7,18 @@ use super::core::Core;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, Shutdown};
 
-/// Time that one turn spends on dropping connections, in microseconds. The rest stay queued for the next turns.
+/// Maximum time in microseconds that one event loop iteration (turn) spends dropping connections.
+/// The rest stay queued.
 const CLOSING_PER_TURN_US: u64 = 100;
-/// Reads in one turn that discard what the peer of a closed connection still sends.
+/// Maximum number of reads per event loop iteration for discarding data that the peer of a closed
+/// connection still sends.
 const DISCARDS: usize = 16;
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
-    /// Closes the held connections whose peer has disconnected, since no read will find the end of their stream. A
-    /// half-closed connection is closed only when a second check finds it so, because the hold may end soon.
-    /// Unprocessed input is dropped, as after a read that finds the end: none of it has been confirmed to the peer.
+    /// Closes the paused (held) connections whose peer has disconnected, because no read will
+    /// detect their end of stream. A half-closed connection is closed only on the second check,
+    /// because its pause may end soon. Unprocessed input is dropped, as after a normal end of
+    /// stream, since none of it was confirmed to the peer.
     pub(super) fn find_closed_peers(&mut self, keys: &[usize]) {
         let held = keys
             .iter()
@@ -25,14 +29,15 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         if keys.is_empty() {
             return;
         }
-        // After an error the next check finds them.
+        // Ignore a `poll` error. The next check will find the disconnected peers.
         let _ = poll(&mut ends, Some(&Timespec::default()));
         let found: Vec<PollFlags> = ends.iter().map(PollFd::revents).collect();
         for (key, end) in keys.into_iter().zip(found) {
             let Some(conn) = self.conns.get_mut(key) else {
                 continue;
             };
-            // The wait for the window is an ordinary one, so the last ACKs are still read.
+            // Do not close a connection that is only waiting for its turn in the publish window, so
+            // that its last ACKs are still read.
             let has_left = !end.is_empty() && !conn.awaits_turn();
             let again = std::mem::replace(&mut conn.inbound.left, has_left);
             if end.intersects(PollFlags::HUP | PollFlags::ERR) || again && has_left {
@@ -41,8 +46,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Queues a connection to be dropped in one of the next turns. Freeing a large frame and closing a socket with
-    /// unread bytes are expensive, and hundreds of connections can end at once.
+    /// Queues a connection to be dropped in a later event loop iteration. Freeing a large frame and
+    /// closing a socket with unread bytes are expensive, and hundreds of connections can close at
+    /// once.
     pub(super) fn close_later(&mut self, key: usize) {
         if let Some(conn) = self.conns.get_mut(key)
             && !std::mem::replace(&mut conn.inbound.closing, true)
@@ -51,7 +57,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Drops a few of the queued connections, at least one.
+    /// Drops queued connections until this iteration's time budget is used, but at least one.
     pub(super) fn drop_closing(&mut self, now: Now) {
         if self.queues.closing.is_empty() {
             return;
@@ -92,7 +98,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads and discards what a peer sends after the broker has closed its side.
+    /// Reads and discards the data that a peer sends after the broker has closed its side.
     pub(super) fn discard(&mut self, key: usize) {
         let Some(conn) = self.conns.get(key) else {
             return;
@@ -109,7 +115,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.reactor.arm_read(conn.token, conn.socket());
     }
 
-    /// Drops the lingering connections whose time is over.
+    /// Drops the lingering connections whose timeout has expired.
     pub(super) fn end_lingering(&mut self, now: Now) {
         while let Some((until, token)) = self.queues.lingering.front().copied()
             && until <= now.ms

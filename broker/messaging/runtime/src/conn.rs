@@ -1,4 +1,4 @@
-//! One connection: its socket, its decoder, and its read and write state.
+//! A client connection: its socket, its frame decoder, and its read and write state.
 
 use super::connection_limits::Ticket;
 use super::contract::{ConnId, CoreEngine, Now};
@@ -22,31 +22,34 @@ use vela_security::tls::{Scratch, TlsSession};
 use vela_security::unauthenticated::Pending;
 use vela_system::sockets::SocketShare;
 
-/// Bytes that a connection may send, or announce in a frame, before it has authenticated. Beyond, it is closed. With
-/// one more read and one TLS record it holds less than 64 KiB.
+/// Maximum bytes that a connection may send, or announce in a frame header, before authenticating.
+/// Beyond that it is closed. Including one more read and one TLS record, such a connection holds
+/// less than 64 KiB.
 const MAX_UNAUTHENTICATED: usize = 40 * 1024;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// In use.
+    /// The connection is in normal use.
     Open,
-    /// The broker's side is closed. Input is discarded until the peer closes too, or its time is over. Closing at once,
-    /// with bytes unread, would reset the connection and could destroy the last response.
+    /// The broker has closed its side. Input is discarded until the peer also closes or a timeout
+    /// expires. Closing immediately with unread bytes would reset the connection and could destroy
+    /// the last response.
     Lingering,
 }
 
-/// What makes the core read a connection next.
+/// The event that triggers the next read of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reading {
-    /// The reactor, when the socket becomes readable.
+    /// The reactor reports that the socket is readable.
     Armed,
-    /// The tick.
+    /// The next tick, at which the core reads all its low-traffic connections together.
     Ticked,
-    /// The connection is queued for the next turn.
+    /// The next event loop iteration, for which the connection is already queued.
     Due,
-    /// Its turn among the floods, and room in the engine's window.
+    /// The connection's turn among the high-volume publishers (floods), once the engine's publish
+    /// window has capacity.
     Flooding,
-    /// The end of the hold that stopped its reads.
+    /// The end of the backpressure (hold) that paused the connection's reads.
     Held,
 }
 
@@ -56,42 +59,45 @@ pub(super) struct Conn {
     /// The reactor's id of the connection.
     pub(super) token: Token,
     pub(super) stream: Arc<TcpStream>,
-    /// The socket's part of the budget for the kernel's buffers.
+    /// The socket's share of the budget for kernel buffers.
     pub(super) share: SocketShare,
     pub(super) tls: Option<Box<TlsSession>>,
-    /// Until the peer has authenticated: its slot among the unauthenticated connections, and the bytes it has sent.
+    /// Set until the peer has authenticated: the connection's slot in the limit on unauthenticated
+    /// connections, and the number of bytes received.
     pub(super) unauthenticated: Option<Box<(Pending, usize)>>,
     pub(super) state: State,
     pub(super) reading: Reading,
     pub(super) cadence: Cadence,
-    /// Bytes at the front of the socket that were decoded already. Linux answers a read that empties a socket of
-    /// several small segments with a bare TCP acknowledgment, which costs about as much as a send. Left there until the
-    /// next tick, they are acknowledged by our reply.
+    /// Number of bytes at the front of the socket that were already decoded with `MSG_PEEK`. If a
+    /// read empties a socket of several small segments, Linux sends a bare TCP ACK, which costs
+    /// about as much as a send. Leaving the bytes until the next tick lets our reply carry the ACK.
     pub(super) peeked: u16,
     pub(super) decoder: FrameDecoder,
-    /// How much is read before other connections get their turn.
+    /// Limits how much is read from this connection before other connections are served.
     pub(super) portion: Portion,
-    /// Decoded frames that the engine did not want yet: at most what one read brought.
+    /// Decoded frames that the engine has not accepted yet. Holds at most the frames of one read.
     pub(super) queue: Sparse<VecDeque<Frame>>,
-    /// Memory that the queued frames keep alive, in bytes.
+    /// The receive buffer memory that the queued frames keep alive, in bytes.
     pub(super) queued_roots: usize,
-    /// The connection's part in the bounds of inbound memory.
+    /// The connection's state in the accounting of inbound memory.
     pub(super) inbound: Inbound,
-    /// Whether the unfinished frame arrives a few bytes at a time.
+    /// Detects whether the incomplete frame is arriving a few bytes at a time.
     pub(super) trickle: Trickle,
-    /// The kernel's send buffer is full; the reactor reports when there is room.
+    /// Whether the kernel's send buffer is full. The reactor reports when the socket is writable
+    /// again.
     pub(super) write_blocked: bool,
-    /// The current batch has a read of this socket. A second one would peek at the same bytes.
+    /// Whether the current I/O batch already has a read of this socket. A second read would peek at
+    /// the same bytes.
     pub(super) receiving: bool,
-    /// The current batch has all output of this connection.
+    /// Whether the current I/O batch already contains all output of this connection.
     pub(super) sending: bool,
-    /// The connection is queued to be fed.
+    /// Whether the connection is queued to pass its decoded frames to the engine.
     pub(super) resumed: bool,
-    /// The last read was too large for a batch.
+    /// Whether the last read was too large for batched I/O.
     pub(super) large_reads: bool,
-    /// A core that the connection has left may still have a poll of its socket armed.
+    /// Whether the connection's previous core may still have a poll armed on the socket.
     pub(super) polled_elsewhere: bool,
-    /// The connection does not move before this time, in milliseconds.
+    /// The earliest time, in milliseconds, at which the connection may move to another core.
     pub(super) stays_until_ms: u64,
     /// Counts the connection against the broker's limits.
     _ticket: Ticket,
@@ -100,9 +106,9 @@ pub(super) struct Conn {
 /// The result of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Read {
-    /// So many bytes; the buffer was not full.
+    /// This many bytes were read, without filling the buffer.
     Short(usize),
-    /// The buffer was full: there may be more.
+    /// This many bytes were read and filled the buffer, so more data may be available.
     Full(usize),
     /// No bytes were available.
     Empty,
@@ -111,7 +117,7 @@ pub(super) enum Read {
 }
 
 impl Read {
-    /// Classifies the result of a call that asked for `len` bytes.
+    /// Classifies the result of a read call that requested `len` bytes.
     pub(super) fn of(result: rustix::io::Result<usize>, len: usize) -> Self {
         match result {
             Ok(0) => Self::End,
@@ -130,14 +136,14 @@ impl Read {
     }
 }
 
-/// The result of handing frames to the engine.
+/// The result of passing a connection's frames to the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fed {
-    /// All frames are handed over.
+    /// The engine accepted all frames.
     All,
-    /// The engine wants no more for now.
+    /// The engine accepts no more frames for now.
     Held,
-    /// The bytes are not frames, or are too many.
+    /// The input is not a valid frame, or exceeds a size limit.
     Broken,
 }
 
@@ -181,29 +187,29 @@ impl Conn {
         self.stream.as_fd()
     }
 
-    /// Shuts down one or both directions. False if the peer has closed first.
+    /// Shuts down one or both directions of the socket. Returns false if the peer has closed first.
     pub(super) fn shutdown(&self, how: Shutdown) -> bool {
         rustix::net::shutdown(&self.stream, how).is_ok()
     }
 
     /// Drops the input that the engine has not received.
     pub(super) fn drop_inbound(&mut self) {
-        // Closing a socket with unread bytes would reset the connection. That no longer matters if the socket has
-        // failed.
+        // Discard the peeked bytes, because closing a socket with unread bytes would reset the
+        // connection. A failure can be ignored, since the socket is then already broken.
         let _ = self.discard_peeked();
         self.queue = Sparse::default();
         self.queued_roots = 0;
         self.decoder = FrameDecoder::new(0);
     }
 
-    /// Removes the peeked bytes from the socket. False if the socket has failed.
+    /// Removes the peeked bytes from the socket. Returns false if the socket has failed.
     #[must_use]
     pub(super) fn discard_peeked(&mut self) -> bool {
         let len = usize::from(std::mem::take(&mut self.peeked));
         len == 0 || raw::discard(&self.stream, len)
     }
 
-    /// One read into the destination that `source` names.
+    /// Performs one read into the buffer that `source` selects.
     pub(super) fn read(
         &mut self,
         cumulation: &mut Cumulation,
@@ -245,8 +251,9 @@ impl Conn {
         read
     }
 
-    /// Hands frames to the engine while it wants them, queued ones first, and counts them in `frames`. The remaining
-    /// frames are queued; one that pins much more memory than its size is copied.
+    /// Passes frames to the engine, queued frames first, for as long as the engine accepts them,
+    /// and counts them in `frames`. The remaining frames are queued. A queued frame that pins much
+    /// more memory than its size is copied.
     pub(super) fn feed<E: CoreEngine>(
         &mut self,
         engine: &mut E,
@@ -262,7 +269,8 @@ impl Conn {
         fed
     }
 
-    /// Lifts the limits of a connection that has authenticated by now, and enforces them on any other.
+    /// Lifts the pre-authentication limits if the connection has authenticated, and enforces them
+    /// otherwise.
     #[cold]
     fn check_unauthenticated<E: CoreEngine>(&mut self, engine: &mut E, fed: Fed) -> Fed {
         if self.id.is_some_and(|id| engine.is_authenticated(id)) {
@@ -272,8 +280,8 @@ impl Conn {
             return fed;
         };
         *received += self.portion.just_read();
-        // While its credentials are verified a connection is held and not read, and may have begun a large frame after
-        // them.
+        // Skip the check for a paused connection. While its credentials are being verified it is
+        // not read, and a large frame may already have begun after the credentials.
         if fed == Fed::All && *received + self.decoder.missing().unwrap_or(0) > MAX_UNAUTHENTICATED
         {
             let peer = self.stream.peer_addr().ok();
@@ -333,7 +341,8 @@ impl Conn {
                         true => frame.compact(accounting.cloned()),
                         false => frame,
                     };
-                    // An upper bound: frames that share a root count it each, but no more than twice their own size.
+                    // This is an upper bound: each frame counts its whole shared receive buffer
+                    // (root), which is at most twice the frame's size.
                     self.queued_roots += frame.root_capacity();
                     self.queue.change(|queue| queue.push_back(frame));
                 }
@@ -341,13 +350,15 @@ impl Conn {
                     self.decoder.settle(accounting);
                     return Fed::Held;
                 }
-                // The decoder repeats the error once the frames before it are handed over.
+                // The decoder returns the error again after the earlier frames have been passed to
+                // the engine.
                 Err(_) => return Fed::Held,
             }
         }
     }
 
-    /// Hands over the frames that may overtake waiting publishes.
+    /// Passes to the engine the queued frames that may overtake throttled publishes, such as ACK
+    /// and FLOW.
     fn pass<E: CoreEngine>(&mut self, engine: &mut E, id: ConnId, now: Now) {
         while let Some(at) = engine.passing(id, &self.queue)
             && let Some(frame) = self.queue.change(|queue| queue.remove(at))
@@ -364,7 +375,7 @@ impl Conn {
         Some(frame)
     }
 
-    /// Accounts for a frame that has left the queue.
+    /// Updates the memory accounting for a frame that has left the queue.
     fn unqueued(&mut self, frame: &Frame) {
         subtract!(
             self.queued_roots,
@@ -373,28 +384,31 @@ impl Conn {
         );
     }
 
-    /// Bytes of the queued frames.
+    /// Returns the total size of the queued frames in bytes.
     pub(super) fn queued(&self) -> usize {
         self.queue.iter().map(Frame::len).sum()
     }
 
-    /// Whether it is queued among the floods, or to be fed.
+    /// Returns whether the connection is queued among the high-volume publishers (floods), or
+    /// queued to pass frames to the engine.
     pub(super) fn awaits_turn(&self) -> bool {
         self.reading == Reading::Flooding || self.resumed
     }
 
-    /// Whether bytes wait in the socket. False for a socket that has failed.
+    /// Returns whether the socket has unread bytes. Returns false if the socket has failed.
     pub(super) fn has_unread(&self) -> bool {
         self.has_decrypted() || self.unread() > 0
     }
 
-    /// The bytes that the kernel has for it. The next read reports a socket that has failed.
+    /// Returns the number of unread bytes in the kernel's receive buffer. Returns 0 for a failed
+    /// socket, whose error the next read reports.
     pub(super) fn unread(&self) -> usize {
         let bytes = rustix::io::ioctl_fionread(&self.stream).unwrap_or(0);
         (bytes as usize).saturating_sub(self.peeked.into())
     }
 
-    /// Whether TLS has decrypted bytes for the next read, which the reactor will not report.
+    /// Returns whether the TLS session has decrypted bytes buffered, which the reactor will not
+    /// report as readable.
     pub(super) fn has_decrypted(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.has_unread())
     }
@@ -408,7 +422,8 @@ impl Conn {
     }
 }
 
-/// One read through TLS: its result, and the bytes of plaintext in `space`.
+/// Performs one read through TLS. Returns the read's result and the number of plaintext bytes
+/// written to `space`.
 fn read_tls(
     tls: &mut TlsSession,
     stream: &TcpStream,
@@ -417,7 +432,7 @@ fn read_tls(
 ) -> (Read, usize) {
     match tls.read(stream, scratch, space) {
         Ok(progress) => {
-            // Padding and empty records count against the connection's portion, too.
+            // TLS padding and empty records also count against the connection's read quota.
             let work = progress.received.max(progress.plaintext);
             match work >= space.len() || tls.has_unread() {
                 true => (Read::Full(work), progress.plaintext),

@@ -1,4 +1,4 @@
-//! How many connections there are, in all and per address, against the broker's limits.
+//! Counts connections, in total and per IP address, and enforces the broker's connection limits.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use vela_base::invariant::{broken, subtract};
 
-/// Limits on the number of connections. 0: no limit.
+/// Limits on the number of connections. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Limits {
-    /// Of the whole broker: `brokerMaxConnections`.
+    /// The limit for the whole broker: `brokerMaxConnections`.
     pub(super) connections: u64,
-    /// Of one address: `brokerMaxConnectionsPerIp`.
+    /// The limit per IP address: `brokerMaxConnectionsPerIp`.
     pub(super) per_address: u64,
-    /// Sockets with this descriptor or a higher one are rejected.
+    /// Sockets with this or a higher file descriptor number are rejected.
     pub(super) descriptors: u64,
 }
 
@@ -37,10 +37,10 @@ pub(super) struct Ticket {
 }
 
 impl ConnectionLimits {
-    /// A slot for a connection from `address`.
+    /// Acquires a slot for a connection from `address`.
     ///
     /// # Errors
-    /// The name and value of the limit that is reached.
+    /// Returns the name and value of the limit that has been reached.
     pub(super) fn admit(
         self: &Arc<Self>,
         address: IpAddr,

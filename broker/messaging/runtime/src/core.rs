@@ -1,8 +1,9 @@
-//! One core: its engine, its connections, its storage, and the turn that drives them.
+//! A core: one thread with its engine, connections and storage, and the event loop that drives them.
 //!
-//! A turn takes in what has arrived (mail, sockets, storage results, due timers, bytes), lets the engine finish the
-//! turn, and carries out the engine's effects: log writes, one send per connection with output, mail, closes. Every
-//! step is bounded and none blocks. Then the core sleeps until an event arrives or a deadline is due.
+//! Each loop iteration is called a *turn*. A turn collects the new input (messages from other cores, accepted sockets, storage results, due
+//! timers, received bytes), lets the engine process it, and executes the engine's effects: log writes, one send per connection with output,
+//! messages to other cores, and closes. Every step is bounded and non-blocking. The core then sleeps until an event arrives or a deadline
+//! is due.
 
 use super::clock::Clock;
 use super::conn::{Conn, Reading, State};
@@ -31,21 +32,21 @@ use vela_codec::Cumulation;
 use vela_http::TurnSample;
 use vela_security::tls::Scratch;
 
-/// Sockets accepted in one turn.
+/// Maximum number of sockets accepted per event loop iteration (turn).
 const SOCKETS_PER_TURN: usize = 64;
-/// How often in one turn the engine may react to the results of its own effects.
+/// Maximum number of rounds per event loop iteration in which the engine reacts to the results of its own effects.
 const ROUNDS: usize = 4;
-/// A turn that has taken so many microseconds begins no further round.
+/// An event loop iteration that has run for this many microseconds starts no further engine round.
 const ROUNDS_US: u64 = 1000;
-/// The shortest sleep before a deadline, in microseconds. The last turn has handled all that was due then.
+/// The minimum sleep before a deadline, in microseconds. The previous iteration has already handled everything that was due.
 const PAUSE_LEAST_US: u64 = 100;
-/// Housekeeping samples the metrics and frees idle buffers. It runs this long after a turn, in microseconds, or so much
-/// later that it takes at most one part in `HOUSEKEEPING_PART` of the core's time.
+/// Housekeeping samples the metrics and frees idle buffers. It runs `HOUSEKEEPING_US` microseconds after a loop iteration, or later if
+/// needed to use at most `1 / HOUSEKEEPING_PART` of the core's time.
 const HOUSEKEEPING_US: u64 = 25_000;
 const HOUSEKEEPING_PART: u64 = 200;
-/// The least time between two checks of trickling frames, in microseconds.
+/// Minimum interval between checks of frames that arrive a few bytes at a time, in microseconds.
 const TRICKLE_CHECK_US: u64 = 2000;
-/// How long a stop may wait for the engine and the logs, in milliseconds, and how often it checks, in microseconds.
+/// How long a shutdown waits for the engine and the logs in milliseconds, and its polling interval in microseconds.
 const STOP_MS: u64 = 6_000;
 const STOP_CHECK_US: u64 = 10_000;
 /// How long a closed connection's peer may take to close its side, in milliseconds.
@@ -53,20 +54,20 @@ const LINGER_MS: u64 = 2000;
 /// How long a peer may take to close its side when the broker stops, in milliseconds.
 const GOODBYE_MS: u64 = 300;
 
-/// The stages of a core's life.
+/// The lifecycle stage of a core.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Running,
-    /// The engine finishes what is in flight. The value is when the stop began, in milliseconds.
+    /// The engine is finishing in-flight work. The value is the time at which the shutdown began, in milliseconds.
     Finishing(u64),
-    /// All cores have finished, and the engine writes its checkpoints. The value is when the stop began.
+    /// All cores have finished their work, and the engine is writing its checkpoints. The value is the time at which the shutdown began.
     Checkpointing(u64),
-    /// The logs are closed, and peers disconnect.
+    /// The logs are closed, and the core is waiting for peers to disconnect.
     Leaving,
     Ended,
 }
 
-/// What a core needs to know before it starts.
+/// The parameters for starting a core.
 pub(super) struct Setup {
     pub(super) id: CoreId,
     pub(super) clock: Clock,
@@ -82,25 +83,25 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) clock: Clock,
     pub(super) engine: E,
     pub(super) storage: S,
-    /// Writes on their way from the log to the reactor.
+    /// A buffer for the log writes that are being passed from the storage to the reactor.
     writes: Vec<(u32, FileWrite)>,
     pub(super) memory: Memory,
     pub(super) cumulation: Cumulation,
     pub(super) tls_scratch: Scratch,
-    /// The connections. A queue may name one that has been closed since, which is then skipped.
+    /// The core's connections. The work queues may still refer to closed connections, which are skipped.
     pub(super) conns: Slab<Conn>,
-    /// Connections accepted so far.
+    /// The number of connections accepted so far.
     incarnations: u32,
-    /// Key in `conns` by the engine's slot.
+    /// Maps the engine's connection slot to the key in `conns`.
     by_slot: Vec<Option<u32>>,
     network: NetworkEffects<E::Message>,
-    /// Mail that found a mailbox full, by core.
+    /// Messages for other cores whose mailbox was full, indexed by target core.
     outbox: Vec<Vec<E::Message>>,
-    /// Whether `outbox` holds anything: sockets are not read then.
+    /// Whether `outbox` is non-empty. No sockets are read while it is.
     held: bool,
     pub(super) reactor: Reactor,
     pub(super) calls: Calls,
-    /// The reactor's events for the next turn.
+    /// The reactor's events for the next loop iteration.
     pub(super) ready: Vec<Ready>,
     pub(super) queues: Queues,
     pub(super) pace: Pace,
@@ -109,13 +110,13 @@ pub(super) struct Core<E: CoreEngine, S> {
     pub(super) read_counts: ReadCounts,
     pub(super) trickle_checks: TrickleChecks,
     trickles_checked_us: u64,
-    /// Work is left for which no event will wake the core.
+    /// Whether work remains for which no event will wake the core.
     more: bool,
     stage: Stage,
     metrics: Arc<Mutex<CoreMetrics>>,
     turns: TurnSample,
     longest_turn: LongestTurn,
-    /// When housekeeping is due after a turn with work, and the earliest time for it, in microseconds.
+    /// When housekeeping is due after an iteration that did work, and the earliest time at which it may run, in microseconds.
     housekeeping_us: Option<u64>,
     housekeeping_from_us: u64,
 }
@@ -164,7 +165,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             metrics: setup.metrics,
             turns: TurnSample::default(),
             longest_turn: LongestTurn::new(thread_cpu_us()),
-            // At once: health checks must see a shard that has failed before the first turn.
+            // Run housekeeping immediately, because health checks must see a shard that failed before the first loop iteration.
             housekeeping_us: Some(0),
             housekeeping_from_us: 0,
         }
@@ -175,31 +176,31 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.id
     }
 
-    /// Whether the broker has not begun to stop.
+    /// Returns whether the core is running normally, that is, the shutdown has not begun.
     pub(super) fn is_running(&self) -> bool {
         self.stage == Stage::Running
     }
 
-    /// Whether sockets are not read because mail to another core is stuck.
+    /// Returns whether socket reads are paused because another core's mailbox is full.
     pub(super) fn reads_held(&self) -> bool {
         self.held
     }
 
-    /// Turns and sleeps until the broker stops.
+    /// Runs the event loop until the broker stops.
     pub(super) fn run(mut self) {
         while self.turn() {
             self.sleep();
         }
     }
 
-    /// Sleeps for at most `time`, and makes one turn.
+    /// Sleeps for at most `time`, and then runs one event loop iteration.
     #[cfg(test)]
     pub(super) fn turn_after(&mut self, time: Duration) {
         self.reactor.wait(Some(time), &mut self.ready);
         self.turn();
     }
 
-    /// One turn. False when the core has stopped.
+    /// Runs one event loop iteration. Returns false when the core has stopped.
     pub(super) fn turn(&mut self) -> bool {
         self.post.begin(self.id);
         let began_us = self.clock.us();
@@ -254,7 +255,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.stage != Stage::Ended
     }
 
-    /// Lets the engine finish the turn. True if it had anything to do.
+    /// Lets the engine finish the loop iteration and executes its effects, in up to `ROUNDS` rounds. Returns whether there was any work.
     fn run_rounds(&mut self, now: Now, began_us: u64) -> bool {
         for round in 0..ROUNDS {
             if !(self.engine.end_of_turn(now) | self.carry_out(now)) {
@@ -268,7 +269,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         true
     }
 
-    /// Takes the results of storage. Their receipts are sent before a flood is read.
+    /// Passes storage results to the engine. The resulting send receipts are sent before any high-volume connection is read.
     fn poll_storage(&mut self, now: Now) -> bool {
         let any = self.storage.poll(&mut self.engine, now);
         let floods = |key: &usize| self.conns.get(*key).is_some_and(|conn| conn.large_reads);
@@ -278,14 +279,14 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         any
     }
 
-    /// Writes and answers what the turn has brought so far. The end of the turn handles whatever is left.
+    /// Starts the log writes and sends the responses produced so far in this loop iteration. The end of the iteration handles the rest.
     fn serve_early(&mut self, now: Now) {
         self.engine.end_of_turn(now);
         self.carry_out(now);
         self.reactor.submit();
     }
 
-    /// The tasks that only the clock triggers.
+    /// Runs the tasks that are triggered only by time.
     fn run_periodic_tasks(&mut self, now: Now) {
         let us = self.clock.us();
         if us >= self.trickles_checked_us + TRICKLE_CHECK_US {
@@ -298,7 +299,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.advance_stage(now);
     }
 
-    /// Sleeps until something happens or is due.
+    /// Sleeps until an event arrives or a deadline is due.
     fn sleep(&mut self) {
         let busy = self.more || self.queues.has_work() || self.may_read_floods();
         let time = match busy || !self.post.rest(self.id) {
@@ -308,7 +309,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.reactor.wait(time, &mut self.ready);
     }
 
-    /// Microseconds until the next deadline, if there is one.
+    /// Returns the microseconds until the next deadline, if there is one.
     fn pause_us(&self) -> Option<u64> {
         let trickle_checks = self.trickle_checks.next().map(|due| due * 1000);
         let lingering = self.queues.lingering.front().map(|(until, _)| until * 1000);
@@ -357,7 +358,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.link(id, |token| Conn::new(id, token, accepted, share, max_frame));
     }
 
-    /// Adds a connection that the engine knows as `id`, and queues it to be read. Returns its key.
+    /// Registers a connection under the engine's `id`, and queues it for reading. Returns its key in `conns`.
     pub(super) fn link(&mut self, id: ConnId, build: impl FnOnce(Token) -> Conn) -> usize {
         self.incarnations = self.incarnations.wrapping_add(1);
         let entry = self.conns.vacant_entry();
@@ -396,13 +397,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         until_us.is_some()
     }
 
-    /// The key of the connection that the engine names; `None` if it has been closed since.
+    /// Returns the key in `conns` for the engine's connection id, or `None` if the connection has been closed.
     pub(super) fn key_of(&self, id: ConnId) -> Option<usize> {
         let key = (*self.by_slot.get(id.slot as usize)?)? as usize;
         (self.conns.get(key)?.id == Some(id)).then_some(key)
     }
 
-    /// Carries out the engine's effects. False if there were none.
+    /// Executes the engine's pending storage and network effects. Returns false if there were none.
     fn carry_out(&mut self, now: Now) -> bool {
         let mut any = self.storage.carry_out(&mut self.engine, now);
         self.storage.take_writes(&mut self.writes);
@@ -417,9 +418,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             self.take_over(id, socket, now);
         }
         any |= self.resume(&mut network.resumed, now);
-        // Unflushed output is retried once per turn, so that a peer that reads everything does not delay the others.
+        // Unflushed output is retried only once per loop iteration, so that a fast reader does not delay other connections.
         let unflushed = mem::take(&mut self.queues.unflushed);
-        // Sending opens the windows of consumers, and the engine needs another turn to fill them.
+        // Sending frees up the consumers' output windows, so the engine needs another loop iteration to refill them.
         self.more |= !unflushed.is_empty();
         self.flush_all(unflushed.into_iter().chain(network.dirty.drain(..)), now);
         for id in network.close.drain(..) {
@@ -455,7 +456,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Closes a connection at the engine's request, after sending as much of its output as the kernel takes.
+    /// Closes a connection at the engine's request, after sending as much of its output as the kernel accepts.
     pub(super) fn close(&mut self, id: ConnId, now: Now) {
         if let Some(key) = self.key_of(id) {
             self.flush(key, now);
@@ -467,7 +468,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// The socket has ended or failed: notifies the engine, and drops the connection.
+    /// Handles a socket that has closed or failed: notifies the engine and drops the connection.
     pub(super) fn drop_conn(&mut self, key: usize, now: Now) {
         if let Some(id) = self.conns.get(key).and_then(|conn| conn.id) {
             self.engine.closed(id, now);
@@ -476,7 +477,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.forget(key);
     }
 
-    /// Releases what a connection has read, and separates it from the engine.
+    /// Releases a connection's inbound memory, and detaches the connection from the engine.
     fn unlink(&mut self, key: usize) {
         self.release_inbound(key);
         self.unlink_slot(key);
@@ -495,11 +496,11 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         );
     }
 
-    /// Drops a connection that the engine no longer knows.
+    /// Drops a connection that has already been detached from the engine.
     pub(super) fn forget(&mut self, key: usize) {
         self.release_inbound(key);
         if let Some(conn) = self.conns.try_remove(key) {
-            // An armed poll keeps the socket alive until the socket has an event.
+            // Shut the socket down, because an armed poll keeps the socket alive until it has an event.
             let armed = conn.reading == Reading::Armed || conn.write_blocked;
             if armed || conn.polled_elsewhere || conn.tls.is_some() {
                 conn.shutdown(Shutdown::Both);
@@ -558,7 +559,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     fn leave(&mut self, now: Now) {
         self.storage.close();
         let until = now.ms + GOODBYE_MS;
-        // This deadline replaces those of the lingering connections.
+        // The shutdown deadline replaces the individual deadlines of the lingering connections.
         self.queues.lingering.clear();
         let keys: Vec<usize> = self.conns.iter().map(|(key, _)| key).collect();
         for key in keys {
@@ -577,7 +578,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.more = true;
     }
 
-    /// Frees the idle buffers that work has left, publishes the metrics, and adjusts a short tick.
+    /// Frees idle receive buffers, publishes the metrics, and adapts the read tick to the disk's write latency.
     fn housekeeping(&mut self, began_us: u64) {
         self.cumulation.release_idle();
         let stats = self.engine.stats();

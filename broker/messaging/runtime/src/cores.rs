@@ -1,4 +1,4 @@
-//! The cores of one broker process: starting and stopping their threads.
+//! Starts and stops the core threads of one broker process.
 
 use super::clock::Clock;
 use super::contract::{CoreEngine, CoreId, CoreMetrics, Storage};
@@ -15,12 +15,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// How long a stop may take before it is abandoned.
+/// How long a shutdown waits for the core threads before giving up.
 pub(super) const STOP_LIMIT: Duration = Duration::from_secs(10);
 
-/// What all cores have in config.
+/// The configuration that all cores share.
 pub(super) struct CoresConfig {
-    /// One entry for each core: the CPU that it is pinned to, if it is.
+    /// One entry per core: the CPU that the core is pinned to, if any.
     pub(super) cpus: Vec<Option<usize>>,
     pub(super) reactor: Kind,
     pub(super) tick_us: u64,
@@ -29,7 +29,7 @@ pub(super) struct CoresConfig {
 }
 
 impl CoresConfig {
-    /// Starts the cores' clock.
+    /// Creates the configuration, and starts the clock that all cores share.
     pub(super) fn new(
         cpus: Vec<Option<usize>>,
         reactor: Kind,
@@ -46,20 +46,21 @@ impl CoresConfig {
     }
 }
 
-/// Running cores.
+/// The running core threads.
 pub(super) struct Cores<M> {
     pub(super) post: Arc<Post<M>>,
     pub(super) metrics: Vec<Arc<Mutex<CoreMetrics>>>,
     threads: Vec<JoinHandle<()>>,
-    /// The watchdog ends when this is dropped.
+    /// The watchdog thread exits when this sender is dropped.
     _watched: Sender<()>,
 }
 
 impl<M: Send + 'static> Cores<M> {
-    /// Starts one core per entry of `cpus`, with the engine and storage that `parts` makes on that core's thread.
+    /// Starts one core per entry of `cpus`. Each closure in `parts` builds a core's engine and
+    /// storage on that core's thread.
     ///
     /// # Errors
-    /// If a core cannot be started; the others are stopped then.
+    /// Fails if a core cannot be started, and stops the other cores.
     pub(super) fn start<E, S, F>(
         config: &CoresConfig,
         post: Arc<Post<M>>,
@@ -94,7 +95,8 @@ impl<M: Send + 'static> Cores<M> {
             match threads::spawn(setup, parts, *cpu, config.reactor, post, ready.clone()) {
                 Ok(thread) => cores.threads.push(thread),
                 Err(cause) => {
-                    // A core that failed never becomes quiet, so none is waited for.
+                    // Do not wait for the other cores, because their shutdown would wait for the
+                    // failed core forever.
                     cores.post.stop();
                     return Err(StartError::Executor {
                         core: id,
@@ -128,7 +130,8 @@ impl<M: Send + 'static> Cores<M> {
         Ok(cores)
     }
 
-    /// Stops all cores: work in flight is finished, and logs are closed. False if a core did not stop in time.
+    /// Stops all cores, after they finish in-flight work and close their logs. Returns false if a
+    /// core did not stop in time.
     pub(super) fn stop(self) -> bool {
         self.post.stop();
         let started = Instant::now();

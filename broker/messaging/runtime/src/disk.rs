@@ -1,4 +1,5 @@
-//! One core's [`Storage`] in a real broker: the driver over log files and the metadata thread.
+//! The production [`Storage`] of one core, which connects the engine to its logs and the metadata
+//! thread.
 
 use super::contract::{CoreMetrics, FileWrite, Now, Storage};
 use super::hosts::Host;
@@ -15,7 +16,7 @@ use vela_config::{Settings, Sync};
 use vela_driver::{Driver, ShardIo, WriteBudget, WriteWindow};
 use vela_engine::{CoreEngine, Engine, EngineConfig, Metadata};
 
-/// What a core's engine and storage are built from.
+/// The inputs for building a core's engine and storage.
 pub(super) struct CoreParts {
     pub(super) config: EngineConfig,
     pub(super) account: vela_limiter::Account,
@@ -24,20 +25,21 @@ pub(super) struct CoreParts {
     pub(super) channel: MetaChannel,
     pub(super) verifier: Option<Verifier>,
     pub(super) host: Arc<Host>,
-    /// The hosts of all cores, by core.
+    /// The log hosts of all cores, indexed by core.
     pub(super) hosts: Vec<Arc<Host>>,
-    /// In a cluster: bytes that the shards of the core keep for reads, at most.
+    /// In a cluster, the maximum bytes that the core's shards keep cached for reads.
     pub(super) cache_max: Option<u64>,
     pub(super) budget: Option<Arc<Mutex<WriteBudget>>>,
 }
 
-/// The budget that all cores share. Unsynced writes need none, and a short tick asks for latency at the price of writes.
+/// Returns the disk write budget that all cores share. There is no budget without synced writes, or
+/// with a short read tick, which trades more writes for lower latency.
 pub(super) fn write_budget(settings: &Settings) -> Option<Arc<Mutex<WriteBudget>>> {
     (settings.sync == Sync::Always && settings.tick_us >= STRETCHED_MAX_US).then(Arc::default)
 }
 
 impl CoreParts {
-    /// To be called on the core's thread.
+    /// Builds the core's engine and storage. Must be called on the core's thread.
     pub(super) fn build(self) -> (Engine, Disk) {
         let (mut logs, mut shards, mut damaged) = (self.host.logs(), Vec::new(), Vec::new());
         for shard in self.shards {
@@ -66,7 +68,8 @@ impl CoreParts {
     }
 }
 
-/// See the module.
+/// The production [`Storage`] of one core, which connects the engine to its logs and the metadata
+/// thread.
 pub(super) struct Disk {
     driver: Driver<AnyWal, MetaChannel, WriteMeter>,
     outbox: Outbox,
@@ -76,12 +79,13 @@ pub(super) struct Disk {
     cache_max: Option<u64>,
     window: WriteWindow,
     budget: Option<Arc<Mutex<WriteBudget>>>,
-    /// The published messages that the budget was told of.
+    /// The count of published messages that was last reported to the write budget.
     messages: u64,
 }
 
 impl Disk {
-    /// True if there were any.
+    /// Applies the pending commands from the cluster node or `vela upgrade` to the engine. Returns
+    /// whether there were any.
     fn follow_orders(&self, engine: &mut Engine, now: Now) -> bool {
         let Some(orders) = self.host.take_orders() else {
             return false;
@@ -143,7 +147,7 @@ impl Storage<Engine> for Disk {
         };
         let cached = engine.buffer_memory().cache as u64;
         if cached > cache_max {
-            // In steps, since each goes over all shards.
+            // Shrink to 7/8 of the limit, so that this pass over all shards runs only occasionally.
             engine.shrink_cache(cached - cache_max / 8 * 7);
         }
         ordered || polled || arrived
@@ -175,7 +179,7 @@ impl Storage<Engine> for Disk {
                 None => metrics.writes.remove(&shard),
             };
         });
-        // In a cluster the journal decides when to write.
+        // In a cluster, the journal paces the writes, so no disk pacing is needed.
         if self.cache_max.is_some() {
             return None;
         }

@@ -1,7 +1,8 @@
-//! Settings that change while the broker runs.
+//! Dynamic settings, which can change while the broker runs.
 //!
-//! A value that is set over HTTP is kept in the metadata store under [`Table::DynamicSetting`]. The metadata thread notifies
-//! [`Dynamic`] of the change, then every core; each core takes the settings from here and hands them to its engine.
+//! A value set through the admin API is stored in the metadata store under
+//! [`Table::DynamicSetting`]. The metadata thread notifies [`Dynamic`] of the change, and then
+//! every core. Each core reads the settings from here and passes them to its engine.
 
 use super::gauge::BufferLimits;
 use super::memory::small_limit;
@@ -16,20 +17,20 @@ use vela_limiter::Account;
 use vela_metadata::Table;
 use vela_system::capacity;
 
-/// Bytes of the read cache for each core, before it grows.
+/// Initial size of the read cache per core, in bytes.
 const CACHE_OF_CORE: u64 = 32 << 20;
 
-/// Parts of the broker that are not in an engine and follow settings. Called on the metadata thread, one change after
-/// the other; must not block.
+/// The components outside the engines that follow dynamic settings. They are called on the metadata
+/// thread, one change at a time, and must not block.
 pub(super) trait DynamicTargets: Send + Sync {
     /// Applies new settings.
     fn configure(&self, settings: &Settings);
 }
 
-/// The settings at the start, the overrides since then, and the resulting settings.
+/// The startup settings, the dynamic overrides, and the resulting current settings.
 pub(super) struct Dynamic {
     start: Settings,
-    /// The account of memory, with the limit of the start.
+    /// The broker's memory account, whose limit is fixed at startup.
     pub(super) account: Account,
     now: Mutex<Current>,
     targets: OnceLock<Box<dyn DynamicTargets>>,
@@ -42,7 +43,7 @@ struct Current {
 }
 
 impl Dynamic {
-    /// Combines the settings of the command line with the stored overrides, which are keyed by the setting's name.
+    /// Combines the startup settings with the stored overrides, which are keyed by setting name.
     pub(super) fn new(start: Settings, overrides: BTreeMap<String, String>) -> Self {
         let mut settings = start.clone();
         for (name, text) in &overrides {
@@ -79,17 +80,17 @@ impl Dynamic {
         self.now.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All current settings.
+    /// Returns all current settings.
     pub(super) fn settings(&self) -> Arc<Settings> {
         Arc::clone(&self.now().settings)
     }
 
-    /// The engine's part of the current settings.
+    /// Returns the subset of the current settings that the engine uses.
     pub(super) fn engine(&self) -> Arc<engine::Settings> {
         Arc::clone(&self.now().engine)
     }
 
-    /// The settings and overrides, for the admin API.
+    /// Returns the current settings and overrides, for the admin API.
     pub(super) fn configuration(&self) -> Configuration {
         let now = self.now();
         Configuration {
@@ -98,7 +99,8 @@ impl Dynamic {
         }
     }
 
-    /// The metadata of a key changed. Called on the metadata thread, in the order of the changes.
+    /// Handles a change of a metadata key, if it is a dynamic setting. Called on the metadata
+    /// thread, in the order of the changes.
     pub(super) fn changed(&self, key: &str, value: Option<&[u8]>) {
         let Some(name) = Table::DynamicSetting.name(key) else {
             return;
@@ -113,7 +115,7 @@ impl Dynamic {
                 }
                 None => {
                     now.overrides.remove(name);
-                    // Without an override the start's value counts.
+                    // When an override is deleted, the setting reverts to its startup value.
                     if let Some(definition) = definition(name) {
                         let value = definition.get(&self.start);
                         let set = definition.set(&mut settings, &value);
@@ -144,14 +146,16 @@ impl Dynamic {
     }
 }
 
-/// The targets of a running broker: the memory limiter and the log level.
+/// The components of a running broker that follow dynamic settings: the memory limiter and the log
+/// level.
 pub(super) struct Targets {
     limits: Arc<BufferLimits>,
     cores: u16,
 }
 
 impl Targets {
-    /// Warns if the limit at the start is too small. Later limits are checked when they are set.
+    /// Creates the targets, and warns if the inbound memory limit at startup is too small. Later
+    /// limits are checked when they are set.
     pub(super) fn new(limits: Arc<BufferLimits>, cores: u16, start: &Settings) -> Self {
         let targets = Self { limits, cores };
         targets.warn_of_small_limit(start);
@@ -176,7 +180,7 @@ impl DynamicTargets for Targets {
     }
 }
 
-/// Bytes that the broker may take; 0 if that is unknown.
+/// Returns the broker's memory limit in bytes, or 0 if it is unknown.
 fn memory_limit(settings: &Settings) -> u64 {
     match settings.memory_limit {
         0 => capacity::memory(),
@@ -184,7 +188,8 @@ fn memory_limit(settings: &Settings) -> u64 {
     }
 }
 
-/// The warning for a `memoryLimit` that cannot protect the broker. All are MiB, and 0 is unset or unknown.
+/// Returns a warning if `memoryLimit` is too small or exceeds the available memory. Both arguments
+/// are in MiB, and 0 means unset or unknown.
 fn unfit_limit(given: u64, available: u64) -> Option<String> {
     let why = match given {
         1..128 => {
@@ -198,7 +203,7 @@ fn unfit_limit(given: u64, available: u64) -> Option<String> {
     Some(format!("the broker's memoryLimit is {given} MiB, {why}"))
 }
 
-/// Bytes that all buffers may take together.
+/// Returns the memory budget for all buffers together, in bytes.
 pub(super) fn buffer_budget(settings: &Settings) -> u64 {
     match settings.buffer_memory {
         0 => memory_limit(settings) / 2,
@@ -206,7 +211,8 @@ pub(super) fn buffer_budget(settings: &Settings) -> u64 {
     }
 }
 
-/// The limit of inbound memory and of unanswered publishes in bytes; 0 or less: none.
+/// Returns the limit in bytes for inbound frames and unconfirmed publishes. Zero or less means no
+/// limit.
 pub(super) fn publish_buffer(settings: &Settings) -> i64 {
     match settings.max_message_publish_buffer_size_in_mb {
         BufferSize::Auto => i64::try_from(buffer_budget(settings) / 2).unwrap_or(i64::MAX),
@@ -214,7 +220,8 @@ pub(super) fn publish_buffer(settings: &Settings) -> i64 {
     }
 }
 
-/// Bytes that the read cache of all cores may grow to: by default a fifth of the budget, as in Pulsar.
+/// Returns the maximum size in bytes of the read cache of all cores. The default is a fifth of the
+/// buffer budget, as in Pulsar.
 pub(super) fn read_cache_max(settings: &Settings) -> u64 {
     match (
         settings.managed_ledger_cache_size_mb,
@@ -226,7 +233,8 @@ pub(super) fn read_cache_max(settings: &Settings) -> u64 {
     }
 }
 
-/// Its bytes while consumers keep up. More would only hold what they have read.
+/// Returns the read cache size in bytes while consumers keep up. A larger cache would only hold
+/// entries that were already read.
 pub(super) fn read_cache(settings: &Settings, cores: u16) -> u64 {
     match settings.managed_ledger_cache_size_mb {
         CacheSize::Auto => read_cache_max(settings).min(CACHE_OF_CORE * u64::from(cores.max(2))),
@@ -234,7 +242,8 @@ pub(super) fn read_cache(settings: &Settings, cores: u16) -> u64 {
     }
 }
 
-/// A warning if only one of the two limits of the default retention is set, which retains nothing.
+/// Returns a warning if only one of the default retention's time and size limits is set, because
+/// nothing is retained then.
 fn half_retention(settings: &Settings) -> Option<String> {
     const TIME: &str = "defaultRetentionTimeInMinutes";
     const SIZE: &str = "defaultRetentionSizeInMB";
@@ -252,7 +261,7 @@ fn half_retention(settings: &Settings) -> Option<String> {
     ))
 }
 
-/// The engine's part of the settings.
+/// Extracts the subset of the settings that the engine uses.
 fn engine_settings(settings: &Settings) -> engine::Settings {
     engine::Settings {
         max_message_publish_buffer_bytes: publish_buffer(settings),
@@ -260,8 +269,8 @@ fn engine_settings(settings: &Settings) -> engine::Settings {
     }
 }
 
-/// Sets a dynamic setting from text. HTTP refuses an invalid value, but the metadata store may hold one, which is
-/// ignored.
+/// Sets a dynamic setting from text. The admin API rejects invalid values, but an invalid value in
+/// the metadata store is logged and ignored.
 fn set(settings: &mut Settings, name: &str, text: &str) {
     match definition(name) {
         Some(definition) if definition.dynamic => {

@@ -1,19 +1,19 @@
-//! Why the broker does not start: what, why, and what to do about it.
+//! Startup errors. Each message says what failed, why, and how to fix it.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use vela_log_io::meta::MetaError;
 
-/// Start-up failed; nothing is left running.
+/// The reason why the broker failed to start. No thread is left running after such an error.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// io_uring may not be used.
+    /// io_uring is unavailable or forbidden.
     #[error("io_uring is not available: {cause}. {remedy}")]
     Uring {
         /// The kernel's error.
         cause: String,
-        /// What to do.
+        /// Advice for the operator.
         remedy: String,
     },
     /// A core's thread or reactor could not be created.
@@ -21,7 +21,7 @@ pub enum StartError {
         "core {core} could not be started: {cause}. Check the limits of locked memory (`ulimit -l`), open files (`ulimit -n`) and threads (`ulimit -u`)"
     )]
     Executor {
-        /// The core.
+        /// The core's number.
         core: u16,
         /// The underlying error.
         cause: String,
@@ -31,22 +31,22 @@ pub enum StartError {
         "port {port} ({setting}) on {address} is taken: another process listens there, perhaps another broker. Stop it, or set {flag} to another port; {flag} 0 takes any free one"
     )]
     PortTaken {
-        /// The port.
+        /// The port number.
         port: u16,
-        /// Name of the setting.
+        /// The name of the port's setting.
         setting: &'static str,
-        /// Address that was to be listened on.
+        /// The bind address.
         address: String,
-        /// The flag that sets it.
+        /// The command-line flag that sets the port.
         flag: &'static str,
     },
-    /// Two ports are the same.
+    /// Two port settings have the same value.
     #[error(
         "{} and {} are both {port}: set {} or {} to another port; 0 takes any free one",
         first.0, second.0, first.1, second.1
     )]
     SamePort {
-        /// The port.
+        /// The port number.
         port: u16,
         /// Name and flag of one setting.
         first: (&'static str, &'static str),
@@ -59,55 +59,55 @@ pub enum StartError {
     /// The broker cannot join its cluster.
     #[error("{0}")]
     Cluster(String),
-    /// The settings of ports contradict each other.
+    /// The port settings contradict each other.
     #[error("{0}")]
     Ports(&'static str),
-    /// Certificates, key or settings of TLS cannot be used.
+    /// The TLS certificates, key or settings are invalid.
     #[error("{0}")]
     Tls(String),
-    /// A port cannot be listened on for another reason.
+    /// Listening on a port failed for a reason other than the port being in use.
     #[error("cannot listen on {address} port {port} ({setting}): {cause}. {remedy}")]
     Listen {
-        /// The port.
+        /// The port number.
         port: u16,
-        /// Name of the setting.
+        /// The name of the port's setting.
         setting: &'static str,
-        /// Address that was to be listened on.
+        /// The bind address.
         address: String,
         /// The kernel's error.
         cause: io::Error,
-        /// What to do.
+        /// Advice for the operator.
         remedy: &'static str,
     },
-    /// The bind address is not one.
+    /// `bindAddress` is not an IP address of this machine.
     #[error(
         "bindAddress \"{address}\" is not an IP address of this machine: {cause}. Use 0.0.0.0 for all IPv4 addresses, [::] for all, 127.0.0.1 for this machine only"
     )]
     BindAddress {
-        /// The setting.
+        /// The value of `bindAddress`.
         address: String,
-        /// What went wrong.
+        /// The underlying error.
         cause: io::Error,
     },
     /// The data directory cannot be used.
     #[error("data directory {} cannot be used: {cause}", path.display())]
     DataDir {
-        /// The setting.
+        /// The path of the data directory.
         path: PathBuf,
-        /// What is wrong and what to do.
+        /// A description of the problem, with advice for the operator.
         cause: String,
     },
-    /// The data directory is in use, or was made for something else.
+    /// The data directory is in use by another process, or was created for a different purpose.
     #[error(transparent)]
     Directory(#[from] vela_log_io::lock::DataDirError),
-    /// A message of the largest size would not fit a log segment.
+    /// A message of `maxMessageSize` would not fit in a log segment.
     #[error(
         "maxMessageSize {message} does not fit a log segment of segmentSizeMb {segment_mb}, which takes messages of {largest} bytes at most: raise segmentSizeMb or lower maxMessageSize"
     )]
     Segment {
-        /// The setting.
+        /// The value of `segmentSizeMb`.
         segment_mb: u64,
-        /// The setting, in bytes.
+        /// The value of `maxMessageSize`, in bytes.
         message: u64,
         /// The largest message that would fit, in bytes.
         largest: usize,
@@ -117,41 +117,41 @@ pub enum StartError {
         "bindAddresses has \"{endpoint}\", but advertisedListeners does not say where the clients of {listener} find the broker: add {listener}:pulsar://HOST:PORT there"
     )]
     Listener {
-        /// The address in the setting.
+        /// The entry of `bindAddresses`.
         endpoint: String,
-        /// The address's listener.
+        /// The name of that entry's listener.
         listener: String,
     },
-    /// Core ports would go beyond the last port.
+    /// The range of per-core ports would exceed port 65535.
     #[error(
         "corePorts {first} leaves no room for {cores} ports below 65536: choose a lower first port, or 0 for any free ones"
     )]
     CorePorts {
-        /// The setting.
+        /// The value of `corePorts`, which is the first port.
         first: u16,
-        /// How many are needed.
+        /// The number of ports needed, one per core.
         cores: u16,
     },
-    /// A provider cannot be set up.
+    /// An authentication provider cannot be initialized.
     #[error("authentication: {0}")]
     Authentication(String),
-    /// Permissions cannot be enforced as the settings ask.
+    /// Authorization cannot be enforced as configured.
     #[error("{0}")]
     Authorization(&'static str),
-    /// More cores than there are.
+    /// More cores are configured than CPUs are available.
     #[error(
         "cores is {asked}, but this process may run on {allowed} CPUs only: ask for fewer, or widen the affinity mask or cpuset"
     )]
     Cores {
-        /// The setting.
+        /// The value of the `cores` setting.
         asked: u16,
-        /// CPUs in the affinity mask.
+        /// The number of CPUs in the process's affinity mask.
         allowed: usize,
     },
-    /// Anything else the system refused.
+    /// Any other operating system error.
     #[error("{what}: {cause}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
         /// The underlying error.
         cause: io::Error,
@@ -159,7 +159,7 @@ pub enum StartError {
 }
 
 impl StartError {
-    /// The metadata store of the data directory at `path` failed.
+    /// Creates the error for a failure of the metadata store in the data directory at `path`.
     pub(super) fn metadata(path: &Path, cause: &MetaError) -> Self {
         Self::DataDir {
             path: path.to_path_buf(),

@@ -1,4 +1,5 @@
-//! A thread that tells the account what the process really has, and makes buffers and the allocator give way.
+//! The memory monitor thread. It reports the process's measured memory to the memory account, and
+//! shrinks buffers and the allocator's heaps when memory is short.
 
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,33 +14,36 @@ use vela_system::usage::Usage;
 use super::allocator;
 use super::dynamic::{buffer_budget, publish_buffer};
 
-/// The time between two measurements while memory changes near the limit.
+/// The measurement interval while memory usage is near the limit and changing.
 const QUICK: Duration = Duration::from_millis(10);
-/// The same while it stands still there.
+/// The measurement interval while memory usage is near the limit and stable.
 const CALM: Duration = Duration::from_millis(80);
-/// The same far from the limit.
+/// The measurement interval while memory usage is far from the limit.
 const SLOW: Duration = Duration::from_millis(500);
-/// How fast clients can make a process grow, in bytes per millisecond.
+/// The assumed maximum rate at which clients can make the process grow, in bytes per millisecond.
 const GROWTH: u64 = 1 << 20;
-/// The change from which memory does not stand still, in bytes.
+/// The change in bytes between measurements from which memory usage counts as changing.
 const NOISE: u64 = 64 << 10;
-/// The pause after a trim, as a multiple of its duration.
+/// The pause after a heap trim, as a multiple of the trim's duration.
 const TRIM_PAUSE: u32 = 50;
-/// The same once a quarter of the headroom is in use.
+/// The pause after a heap trim once a quarter of the memory headroom is in use, as a multiple of
+/// the trim's duration.
 const URGENT_TRIM_PAUSE: u32 = 4;
-/// While memory is plentiful: the least time between two trims, and the freed bytes that are worth one.
+/// While memory is plentiful: the minimum interval between heap trims, and the minimum freed bytes
+/// that justify a trim.
 const ROOMY_TRIM_PAUSE: Duration = Duration::from_secs(20);
 const ROOMY_TRIM_BYTES: u64 = 1 << 20;
-/// The pause after a pass over all sockets, as a multiple of its duration.
+/// The pause after rebalancing all socket buffers, as a multiple of that pass's duration.
 const REBALANCE_PAUSE: u32 = 20;
-/// The least time between two warnings that memory is full.
+/// Minimum interval between warnings that memory is full.
 const WARNING_PAUSE: Duration = Duration::from_secs(60);
 
-/// Keeps the limiter of buffers at what the settings and the account allow.
+/// Keeps the buffer limiter's budget and limit within what the settings and the memory account
+/// allow.
 pub(super) struct BufferLimits {
     limiter: Arc<MemoryLimiter>,
     account: Account,
-    /// The budget of buffers and the limit of inbound memory, by the settings.
+    /// The configured buffer budget and inbound memory limit, in bytes.
     configured: Mutex<(u64, i64)>,
 }
 
@@ -59,7 +63,8 @@ impl BufferLimits {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies new settings. True if the limit of inbound memory or its mode has changed.
+    /// Applies new settings. Returns whether the inbound memory limit or the limiter's mode has
+    /// changed.
     pub(super) fn configure(&self, settings: &Settings) -> bool {
         let (budget, limit) = (buffer_budget(settings), publish_buffer(settings));
         let (_, before) = std::mem::replace(&mut *self.configured(), (budget, limit));
@@ -73,7 +78,8 @@ impl BufferLimits {
         is_new_mode || limit != before
     }
 
-    /// Each setter takes effect at once on every connection, so only changed values are set.
+    /// Adjusts the limiter to the memory that the account leaves for buffers. Only changed values
+    /// are set, because each setter immediately affects every connection.
     fn follow_account(&self) {
         let configured = self.configured();
         let budget = self.account.left_for_buffers(configured.0);
@@ -90,7 +96,7 @@ impl BufferLimits {
     }
 }
 
-/// The running thread. It ends when this is dropped.
+/// A handle to the memory monitor thread, which exits when the handle is dropped.
 pub(super) struct Gauge {
     _stop: Sender<()>,
 }
@@ -124,7 +130,8 @@ struct Meter {
     next_rebalance: Instant,
     remainder: Remainder,
     trims: Trims,
-    /// Memory was full, and has stayed near that.
+    /// Whether the allocator returns freed buffers immediately, because memory was full and is
+    /// still near the limit.
     returns_buffers: bool,
     next_warning: Instant,
     last_needed: u64,
@@ -150,7 +157,7 @@ impl Meter {
         }
     }
 
-    /// Measures once, and returns the time until the next measurement.
+    /// Takes one measurement, and returns the delay until the next.
     fn measure(&mut self) -> Duration {
         let account = self.limits.account.clone();
         let in_sockets = self.measure_kernel(&account);
@@ -170,14 +177,17 @@ impl Meter {
         self.next_pause(&account)
     }
 
-    /// Charges what the kernel keeps for the process. Returns the bytes in sockets.
+    /// Charges the kernel memory of the process to the account. Returns the bytes in socket
+    /// buffers.
     fn measure_kernel(&mut self, account: &Account) -> u64 {
         let measured = self.usage.kernel();
-        // Each connection is charged an estimate for its objects.
+        // Each connection is already charged an estimate for its kernel objects, so do not count
+        // that twice.
         let estimated = account
             .held(Kind::Kernel)
             .saturating_sub(self.kernel.bytes());
-        // The kernel writes pages back before it kills, so they alone must not fill the account.
+        // Cap the dirty pages: the kernel writes them back before it OOM-kills, so they alone must
+        // not fill the account.
         let dirty = measured.dirty.min(account.headroom());
         self.kernel
             .set(measured.sockets + dirty + measured.objects.saturating_sub(estimated));
@@ -202,7 +212,8 @@ impl Meter {
         }
     }
 
-    /// Together, the freed buffers in the heaps of all threads could fill the headroom.
+    /// Makes the allocator return freed buffers immediately while memory is full. Otherwise the
+    /// freed buffers in all threads' heaps could together fill the headroom.
     fn tune_allocator(&mut self, account: &Account) {
         let needed = account.needed();
         if !self.returns_buffers && needed >= account.full_mark() {
@@ -245,16 +256,16 @@ fn warn(account: &Account) {
     );
 }
 
-/// Decides when the heaps are trimmed.
+/// Decides when the allocator's heaps are trimmed.
 struct Trims {
-    /// The least that no charge explained since the last trim.
+    /// The lowest amount of unaccounted memory since the last trim, in bytes.
     least_other: u64,
     next: Instant,
     next_urgent: Instant,
 }
 
 impl Trims {
-    /// After a trim that has left `other` bytes which no charge explains.
+    /// Returns the state after a trim that left `other` bytes of unaccounted memory.
     fn after(began: Instant, took: Duration, other: u64) -> Self {
         Self {
             least_other: other,
@@ -265,10 +276,12 @@ impl Trims {
 
     fn is_due(&mut self, account: &Account, other: u64, now: Instant) -> bool {
         self.least_other = self.least_other.min(other);
-        // Memory that is freed and not returned shows as growth of what no charge explains.
+        // Memory that was freed but not returned to the kernel appears as growth of the unaccounted
+        // memory.
         let is_worth_it = other - self.least_other >= account.part(64, 64 << 20);
         let level = account.level();
-        // Memory that was never charged is freed without a sign, so a full broker tries anyway.
+        // Freeing memory that was never charged leaves no trace in the account, so a full broker
+        // trims periodically anyway.
         let is_overdue = level == Level::Full && now >= self.next + 2 * SLOW;
         let is_urgent = account.used() >= account.full_mark() + account.headroom() / 4;
         let has_paused = now >= self.next || is_urgent && now >= self.next_urgent;
@@ -278,19 +291,20 @@ impl Trims {
     }
 }
 
-/// Finds what no charge explains.
+/// Computes the unaccounted memory: the resident memory that no charge in the account explains.
 ///
-/// Small things that are freed leave gaps which the kernel cannot take back, but which the next ones fill. So near
-/// the limit, a part of what was freed counts as free although the process has not shrunk. Else a broker could stay
-/// full for good.
+/// Small freed allocations leave gaps that the kernel cannot reclaim but that new allocations
+/// reuse. Near the limit, part of the freed memory therefore counts as free although the process
+/// has not shrunk. Otherwise a broker could stay full forever.
 #[derive(Default)]
 struct Remainder {
-    /// The most that lasting state has been charged since the account came near its limit.
+    /// The peak bytes charged for long-lived state since the account came near its limit.
     peak: u64,
 }
 
 impl Remainder {
-    /// Tells the account of a process with `resident` bytes. Returns what no charge explains, gaps included.
+    /// Updates the account for a process with `resident` bytes. Returns the unaccounted bytes,
+    /// including reusable gaps.
     fn settle(&mut self, account: &Account, resident: u64) -> u64 {
         let sum = |kinds: &[Kind]| kinds.iter().map(|it| account.held(*it)).sum::<u64>();
         let charged = account

@@ -1,5 +1,5 @@
-//! Policies that an earlier version stored and did not enforce: the first start suspends those that delete or refuse
-//! messages, and logs what they are going to do.
+//! The grace period for policies that an earlier version stored but did not enforce. The first
+//! startup suspends the policies that delete or reject messages, and logs their future effect.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,8 @@ use vela_log_io::meta::{Meta, MetaError};
 use vela_metadata::Table;
 
 const RETENTION: &str = "retention_policies";
-/// Policies of namespaces that had no effect either, and that act at once because nothing is lost by them.
+/// Namespace policies that earlier versions did not enforce either, but that take effect
+/// immediately because they lose no messages.
 const HARMLESS: [&str; 8] = [
     RETENTION,
     "topicDispatchRate",
@@ -26,15 +27,15 @@ const HARMLESS: [&str; 8] = [
     "compaction_threshold",
 ];
 
-/// What a topic has that a policy may delete.
+/// The stored data of a topic that a policy could delete.
 pub(super) struct Holding<'a> {
     name: &'a str,
-    /// Entries. Of an idle topic, the sum over its subscriptions.
+    /// The backlog in entries. For an idle topic, this is the sum over its subscriptions.
     backlog: u64,
     pub(super) bytes: u64,
 }
 
-/// Those of all topics of a shard.
+/// Returns the backlog and size of each topic of a shard, loaded or idle.
 pub(super) fn holdings(shard: &ShardState) -> impl Iterator<Item = Holding<'_>> {
     let loaded = shard.topics.values().map(|it| Holding {
         name: &it.name,
@@ -51,7 +52,8 @@ pub(super) fn holdings(shard: &ShardState) -> impl Iterator<Item = Holding<'_>> 
     }))
 }
 
-/// Begins the grace period, unless an earlier start has. Returns the namespaces whose retention begins to act.
+/// Starts the grace period, unless an earlier startup already did. Returns the namespaces whose
+/// retention policy now takes effect.
 pub(super) fn begin(
     meta: &mut impl Meta,
     has_messages: bool,
@@ -60,7 +62,8 @@ pub(super) fn begin(
     if meta.get(Table::Grace.all())?.is_some() {
         return Ok(retaining);
     }
-    // Earlier versions kept the last ledger of a quiet topic for ever, whatever its policies said.
+    // Any stored messages require a grace period, because earlier versions kept the last ledger of
+    // a quiet topic forever, regardless of its policies.
     let mut state = if has_messages {
         GRACE_RUNNING
     } else {
@@ -85,12 +88,13 @@ pub(super) fn begin(
             state = GRACE_RUNNING;
         }
     }
-    // Written last, so that the next start repeats all this if this one is interrupted.
+    // Write the state last, so that the next startup repeats these steps if this startup is
+    // interrupted.
     meta.put(Table::Grace.all(), Bytes::from_static(state), None)?;
     Ok(retaining)
 }
 
-/// Logs for each topic what is going to happen.
+/// Logs, for each topic, what its policies will do once they are enforced.
 pub(super) fn announce<'a>(
     metadata: &Metadata,
     retaining: &BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! What each core offers to the logs of its shards, and the way of a shard from one core to another.
+//! The per-core resources that the shards' logs use, and the transfer of shards between cores.
 
 use super::post::Post;
 use super::reactor::Kind;
@@ -20,14 +20,14 @@ use vela_log_io::file::DiskThreads;
 
 type Shard = MovingShard<AnyWal, WriteMeter>;
 
-/// What the node of a cluster, or `vela upgrade`, wants of a core.
+/// The pending commands for a core from the cluster node or from `vela upgrade`.
 #[derive(Default)]
 pub(super) struct Orders {
-    /// The format of the data directory.
+    /// The new storage format of the data directory.
     pub(super) format: Option<Format>,
-    /// The newest map.
+    /// The newest cluster map.
     pub(super) map: Option<Arc<ClusterMap>>,
-    /// The new beat of the journal.
+    /// The journal's new write interval, in milliseconds.
     pub(super) beat_ms: Option<u64>,
     /// Whether the journal is full, if that has changed.
     pub(super) is_journal_full: Option<bool>,
@@ -35,25 +35,28 @@ pub(super) struct Orders {
     pub(super) releases: BTreeMap<u32, Option<BrokerId>>,
 }
 
-/// One core as the host of logs.
+/// The resources that one core provides to its shards' logs: disk threads, wakers, and an inbox for
+/// moved shards.
 pub(super) struct Host {
     pub(super) core: CoreId,
     shards: u32,
     post: Arc<Post<Message>>,
-    /// A broker of a cluster has none.
+    /// The core's disk threads, or `None` in a cluster.
     pub(super) threads: Option<Arc<DiskThreads>>,
     pub(super) published: PublishCount,
     orders: Mutex<Orders>,
     has_orders: AtomicBool,
-    /// The logs that have something to report.
+    /// The shards whose logs have events to report.
     ready: Arc<ShardSet>,
-    /// The shards that have left another core for this one. The queue has room for all shards, so it is never full.
+    /// The channel for shards that are moving to this core. Its capacity is the total number of
+    /// shards, so it is never full.
     sender: Sender<Box<Shard>>,
     arrivals: Receiver<Box<Shard>>,
 }
 
 impl Host {
-    /// Makes the host of every core, with disk threads if `disks` says how they do IO. Returns the hosts by core.
+    /// Creates the host of every core, and returns the hosts indexed by core. Also starts disk
+    /// threads if `disks` specifies their I/O backend.
     pub(super) fn start_all(
         post: &Arc<Post<Message>>,
         routing: &RoutingTable,
@@ -90,7 +93,7 @@ impl Host {
         (0..routing.cores()).map(start).collect()
     }
 
-    /// The waker for the log of a shard on this core.
+    /// Returns the waker for the log of a shard on this core.
     pub(super) fn waker(&self, shard: u32) -> Wake {
         let (core, post, ready) = (self.core, Arc::clone(&self.post), Arc::clone(&self.ready));
         Arc::new(move || {
@@ -99,7 +102,7 @@ impl Host {
         })
     }
 
-    /// The core's table of logs, still empty.
+    /// Creates the core's empty table of logs.
     pub(super) fn logs(&self) -> Logs<AnyWal, WriteMeter> {
         Logs::new(self.shards, Arc::clone(&self.ready))
     }
@@ -131,7 +134,7 @@ impl Host {
         })
     }
 
-    /// Whether the watchdog has found the core standing still.
+    /// Returns whether the watchdog has found this core stalled.
     pub(super) fn is_stalled(&self) -> bool {
         self.post.is_stalled(self.core)
     }
@@ -140,7 +143,8 @@ impl Host {
         !self.arrivals.is_empty()
     }
 
-    /// The next shard that has arrived. From now on its log uses this core's threads, waker and outbox.
+    /// Takes the next shard that has moved to this core, and attaches its log to this core's
+    /// threads, waker and outbox.
     pub(super) fn receive(&self, outbox: &mut Outbox) -> Option<Shard> {
         let mut shard = self.arrivals.try_recv().ok()?;
         if let Some(log) = &mut shard.log {
@@ -158,8 +162,8 @@ impl Host {
     }
 }
 
-/// Closes the logs of shards that arrived after their new core had stopped. Every core keeps all hosts, so this runs
-/// when no core can send any more.
+/// Closes the logs of shards that arrived after their new core had stopped. Every core holds
+/// references to all hosts, so this runs only when no core can send any more.
 impl Drop for Host {
     fn drop(&mut self) {
         for mut log in self.arrivals.try_iter().filter_map(|shard| shard.log) {

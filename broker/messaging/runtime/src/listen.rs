@@ -1,8 +1,9 @@
-//! Listening sockets, and the thread that accepts on them.
+//! Listening sockets, and the thread that accepts connections on them.
 //!
-//! The accepting thread only waits and passes sockets to cores; it runs no broker logic. Sockets of the shared port go
-//! to the core with the fewest connections, those of a core's own port to that core. SO_REUSEPORT is not used: a second
-//! broker would silently share the port, and a small number of connections would be spread badly.
+//! The acceptor thread only passes sockets to cores, and runs no broker logic. Connections on the
+//! shared port go to the core with the fewest connections. Connections on a per-core port go to
+//! that core. SO_REUSEPORT is not used, because a second broker could silently share the port, and
+//! a small number of connections would be spread unevenly.
 
 use super::connection_limits::{ConnectionLimits, Limits, Ticket};
 use super::contract::CoreId;
@@ -26,15 +27,16 @@ use vela_security::unauthenticated::{Pending, Unauthenticated};
 use vela_system::RateLimitedWarning;
 use vela_system::sockets::SocketBudget;
 
-/// Connections the kernel keeps for us to accept.
+/// The listen backlog: the number of connections that the kernel queues for accepting.
 const BACKLOG: i32 = 1024;
 /// How long the acceptor waits after it could not accept a socket or pass it to a core.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// The address of the setting `bindAddress`.
+/// Resolves the `bindAddress` setting to an IP address.
 ///
 /// # Errors
-/// [`StartError::BindAddress`] if it is neither an IP address nor a name of one.
+/// Returns [`StartError::BindAddress`] if the value is neither an IP address nor a resolvable host
+/// name.
 pub(super) fn address(bind: &str) -> Result<IpAddr, StartError> {
     let plain = bind.trim_start_matches('[').trim_end_matches(']');
     if let Ok(ip) = plain.parse::<IpAddr>() {
@@ -42,7 +44,7 @@ pub(super) fn address(bind: &str) -> Result<IpAddr, StartError> {
             let socket = Socket::new(Domain::IPV6, Type::STREAM, None);
             socket.is_err_and(|error| error.raw_os_error() == Some(libc::EAFNOSUPPORT))
         };
-        // `::` stands for all addresses, also on a kernel without IPv6.
+        // `::` means all addresses, so fall back to 0.0.0.0 on a kernel without IPv6.
         if ip.is_ipv6() && ip.is_unspecified() && has_no_ipv6() {
             return Ok(std::net::Ipv4Addr::UNSPECIFIED.into());
         }
@@ -60,7 +62,8 @@ pub(super) fn address(bind: &str) -> Result<IpAddr, StartError> {
         .ok_or_else(|| fail(io::Error::from(io::ErrorKind::NotFound)))
 }
 
-/// Turns `[::ffff:a.b.c.d]`, as a dual-stack socket reports both ends of an IPv4 connection, into the IPv4 address.
+/// Converts an IPv4-mapped address (`[::ffff:a.b.c.d]`), which a dual-stack socket reports for IPv4
+/// connections, to plain IPv4.
 fn canonical(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
@@ -69,10 +72,11 @@ fn canonical(mut address: SocketAddr) -> SocketAddr {
 /// The name of a setting and the flag that sets it.
 pub(super) type Setting = (&'static str, &'static str);
 
-/// Binds a port without listening yet; 0 is any free one. Returns the socket and its port.
+/// Binds a port without listening yet. Port 0 selects any free port. Returns the socket and its
+/// port.
 ///
 /// # Errors
-/// [`StartError::PortTaken`] or a related error, naming port and setting.
+/// Returns [`StartError::PortTaken`] or a related error that names the port and the setting.
 pub(super) fn bind(ip: IpAddr, port: u16, setting: Setting) -> Result<(Socket, u16), StartError> {
     let at = SocketAddr::new(ip, port);
     let bind = || {
@@ -92,10 +96,10 @@ pub(super) fn bind(ip: IpAddr, port: u16, setting: Setting) -> Result<(Socket, u
     bind().map_err(|cause| refused(ip, port, setting, cause))
 }
 
-/// Listens on a bound port.
+/// Starts listening on a bound port.
 ///
 /// # Errors
-/// As [`bind`]: another process may have begun to listen first.
+/// Fails like [`bind`], because another process may have started listening first.
 pub(super) fn open(
     socket: Socket,
     ip: IpAddr,
@@ -136,7 +140,7 @@ fn refused(ip: IpAddr, port: u16, (setting, flag): Setting, cause: io::Error) ->
     }
 }
 
-/// [`bind`] and [`open`] in one.
+/// Binds a port and starts listening, combining [`bind`] and [`open`].
 #[cfg(test)]
 pub(super) fn listen(ip: IpAddr, port: u16) -> Result<TcpListener, StartError> {
     let setting = ("brokerServicePort", "--port");
@@ -150,7 +154,8 @@ pub(super) fn listen(ip: IpAddr, port: u16) -> Result<TcpListener, StartError> {
     )
 }
 
-/// A listening socket of the binary protocol, and the core that gets its connections; `None`: the least loaded one.
+/// A listening socket for the binary protocol, and the core that gets its connections. `None`
+/// selects the least loaded core.
 #[derive(Debug)]
 pub(super) struct BinaryListener {
     pub(super) socket: TcpListener,
@@ -158,7 +163,7 @@ pub(super) struct BinaryListener {
     pub(super) tls: bool,
 }
 
-/// Accepts connections, applies the limits, and passes them to cores.
+/// Accepts connections, enforces the connection limits, and passes the connections to cores.
 pub(super) struct Acceptor<M> {
     post: Arc<Post<M>>,
     pub(super) connection_limits: Arc<ConnectionLimits>,
@@ -174,7 +179,8 @@ impl<M: Send + 'static> Acceptor<M> {
         settings: &Settings,
         handshakes: Option<Handshakes>,
     ) -> Self {
-        // Half of a limit of all connections stays for those that authenticate.
+        // Unauthenticated connections may use only half of `brokerMaxConnections`, so that the rest
+        // remains for authenticated clients.
         let ceiling = match settings.broker_max_connections {
             0 => usize::MAX,
             limit => usize::try_from(limit / 2).unwrap_or(usize::MAX),
@@ -225,7 +231,7 @@ impl<M: Send + 'static> Acceptor<M> {
         }
     }
 
-    /// Accepts some connections of one listener. False if the broker is stopping.
+    /// Accepts a batch of connections from one listener. Returns false if the broker is stopping.
     fn accept_some(
         &mut self,
         listener: &BinaryListener,
@@ -243,7 +249,8 @@ impl<M: Send + 'static> Acceptor<M> {
                     io::ErrorKind::WouldBlock => return Ok(true),
                     io::ErrorKind::ConnectionAborted | io::ErrorKind::Interrupted => continue,
                     _ => {
-                        // Mostly: too many open files. The connection stays in the backlog.
+                        // The usual cause is too many open files. The connection stays in the
+                        // listen backlog.
                         let remedy = "If it is the limit of open files, raise it (`ulimit -n`)";
                         self.complaint
                             .say(|| format!("cannot accept connections: {error}. {remedy}"));
@@ -256,7 +263,8 @@ impl<M: Send + 'static> Acceptor<M> {
                 Err(why) => {
                     self.complaint
                         .say(|| format!("connection of {peer} refused: {why}"));
-                    // Sending the reason over TLS would cost a handshake.
+                    // On a TLS port, close without sending the reason, because sending it would
+                    // require a handshake.
                     if !listener.tls {
                         reject(socket);
                     }
@@ -287,7 +295,8 @@ impl<M: Send + 'static> Acceptor<M> {
         Ok(true)
     }
 
-    /// A slot among all connections, or why there is none.
+    /// Acquires a slot under the connection limits, or returns the reason for rejecting the
+    /// connection.
     fn ticket(
         &self,
         socket: &TcpStream,
@@ -305,18 +314,20 @@ impl<M: Send + 'static> Acceptor<M> {
         admitted.map_err(|(limit, value)| format!("{limit} is {value}"))
     }
 
-    /// A slot among the unauthenticated connections. The thread that has the socket sees an eviction as end of stream.
+    /// Acquires a slot among the unauthenticated connections. If the connection is later evicted,
+    /// the thread that owns the socket sees an end of stream.
     fn register(&self, socket: &Arc<TcpStream>, peer: SocketAddr) -> Pending {
         let socket = Arc::downgrade(socket);
         self.unauthenticated.admit(peer.ip(), move || {
             if let Some(socket) = socket.upgrade() {
-                // The shutdown fails only if the peer has left already.
+                // The shutdown fails only if the peer has already disconnected.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         })
     }
 
-    /// Passes a connection to a core, after a handshake if its port has TLS. False if the broker is stopping.
+    /// Passes a connection to a core, after a TLS handshake if its port uses TLS. Returns false if
+    /// the broker is stopping.
     fn pass_to_core(
         &mut self,
         listener: &BinaryListener,
@@ -346,7 +357,8 @@ impl<M: Send + 'static> Acceptor<M> {
     }
 }
 
-/// Sends the reason before closing, as Pulsar does: an ERROR without a request.
+/// Rejects a connection as Pulsar does, by sending an ERROR command without a request id before
+/// closing.
 fn reject(mut socket: TcpStream) {
     let mut text = BytesMut::new();
     encode::error(
@@ -355,14 +367,15 @@ fn reject(mut socket: TcpStream) {
         ServerError::NotAllowedError,
         "Reached the maximum number of connections",
     );
-    // Best effort: a fresh socket has room for this much, and its peer may have disconnected.
+    // Best effort: a new socket's send buffer has space for this response, and the peer may already
+    // have disconnected.
     let _ = socket
         .set_nonblocking(true)
         .and_then(|()| socket.write_all(&text))
         .and_then(|()| socket.shutdown(Shutdown::Write));
 }
 
-/// Waits briefly. False if the broker is stopping.
+/// Sleeps for `PAUSE`. Returns false if the broker is stopping.
 fn pause(stop: &UnixStream) -> io::Result<bool> {
     let timeout = Timespec {
         tv_sec: 0,
@@ -376,13 +389,14 @@ fn pause(stop: &UnixStream) -> io::Result<bool> {
     }
 }
 
-/// Does the TLS handshake, then gives the connection to the core that has the fewest.
+/// Runs the TLS handshake on a handshake thread, and then passes the connection to the core with
+/// the fewest connections.
 fn begin_handshake<M: Send + 'static>(
     threads: &Handshakes,
     mut accepted: Accepted,
     post: Arc<Post<M>>,
 ) {
-    /// How soon a socket is offered again when the cores' mailboxes are full.
+    /// Delay before retrying to pass a socket to a core whose mailbox is full.
     const RETRY: Duration = Duration::from_millis(5);
     let handshaker = Arc::clone(&threads.handshaker);
     threads.spawn(async move {

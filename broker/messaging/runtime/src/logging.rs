@@ -1,4 +1,4 @@
-//! The broker's own log lines, on standard error.
+//! Sets up the broker's diagnostic logging to standard error.
 
 use std::sync::OnceLock;
 use tracing::level_filters::LevelFilter;
@@ -48,8 +48,8 @@ pub fn start(settings: &Settings) {
     }
 }
 
-/// Makes every panic, on any thread, log a line and abort the process: a broker that has lost one of its threads must
-/// not continue. What was committed is on disk.
+/// Installs a panic hook that logs the panic and aborts the process, because a broker that has lost
+/// a thread must not continue. Committed data is already on disk.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();

@@ -1,33 +1,39 @@
-//! The CPU time of a core's longest turn. The duration of a turn also has the time in which other threads had the CPU.
+//! Measures the CPU time of a core's longest event loop iteration (turn). Wall-clock duration would
+//! also include time in which other threads had the CPU.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
-/// Reading the CPU clock is a system call, so it happens only after this many microseconds of turns.
+/// Reading the CPU clock is a system call, so the clock is read only after loop iterations totaling
+/// this many microseconds.
 const READ_AFTER_US: u64 = 2000;
-/// What each turn counts for beside its duration: the system calls between turns take CPU time too.
+/// Microseconds added to each loop iteration's duration, because the system calls between
+/// iterations also take CPU time.
 const BETWEEN_TURNS_US: u64 = 50;
 
-/// A turn from this CPU time on is logged, so that a profile can be searched for it.
+/// A loop iteration with at least this many microseconds of CPU time is logged, so that it can be
+/// found in a profile.
 const LONG_US: u64 = 10_000;
 
-/// The CPU time of the calling thread, in microseconds.
+/// Returns the CPU time of the calling thread, in microseconds.
 pub(super) fn thread_cpu_us() -> u64 {
     let time = Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// See the module.
+/// Tracks the CPU time of a core's longest event loop iteration (turn).
 #[derive(Debug, Default)]
 pub(super) struct LongestTurn {
-    /// The last reading of the CPU clock, and the turns since then.
+    /// The last reading of the CPU clock, and the total duration of the iterations since then, in
+    /// microseconds.
     cpu_us: u64,
     unread_us: u64,
     longest_us: u64,
 }
 
 impl LongestTurn {
-    /// For a thread that has used so much CPU time before its first turn.
+    /// Creates the tracker for a thread that has used `cpu_us` microseconds of CPU time before its
+    /// first loop iteration.
     pub(super) fn new(cpu_us: u64) -> Self {
         Self {
             cpu_us,
@@ -35,7 +41,7 @@ impl LongestTurn {
         }
     }
 
-    /// Counts a turn that has just ended.
+    /// Records an event loop iteration that has just ended.
     pub(super) fn record(&mut self, duration_us: u64, cpu_us: impl FnOnce() -> u64) {
         self.unread_us += duration_us + BETWEEN_TURNS_US;
         let mut at_most_us = duration_us;
@@ -50,7 +56,9 @@ impl LongestTurn {
         self.longest_us = self.longest_us.max(at_most_us);
     }
 
-    /// Never too low. It is up to about [`READ_AFTER_US`] too high if the thread lost its CPU in that turn.
+    /// Returns the CPU time of the longest iteration in microseconds. The value is never too low,
+    /// and up to about [`READ_AFTER_US`] too high if the thread was descheduled during that
+    /// iteration.
     pub(super) fn micros(&self) -> u64 {
         self.longest_us
     }

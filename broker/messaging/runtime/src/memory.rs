@@ -1,16 +1,16 @@
-//! How one core enforces the limits on the memory of inbound frames.
+//! Enforces the memory limits for inbound frames on one core.
 //!
-//! * While too much is retained ([`MemoryLimiter`]) no socket is read. Before that point, a connection that retains
-//!   more than its fair share is not read. Frames that have been read still go to the engine, and an unfinished frame
-//!   is read to its end, never beyond, because both release memory. Only a frame that has hardly begun, and would wait
-//!   for a rate anyway, is postponed (`paced`).
-//! * An announced size allocates nothing. A frame's root grows as bytes arrive, and beyond a small allowance only as
-//!   the core's pool admits it: a first part, then the whole frame. A connection that waits for admission is not read.
-//! * A frame that makes no progress closes its connection: after `frameTimeout`, or, while other connections wait for
-//!   its memory, when it arrives too slowly to be complete within that time.
+//! * While too much memory is retained ([`MemoryLimiter`]), no socket is read. Before that point, a connection that retains more than its
+//!   fair share is not read. Frames that were already read still go to the engine, and an incomplete frame is read to its end but no
+//!   further, because both release memory. Only a frame that has barely begun, and would wait for a rate limit anyway, is postponed
+//!   (`paced`).
+//! * A frame's announced size allocates nothing. Its buffer (root) grows as bytes arrive. Beyond a small allowance, it grows only as the
+//!   core's pool admits it: a first part, then the whole frame. A connection that waits for admission is not read.
+//! * A connection is closed if its frame makes no progress for `frameTimeout`. While other connections wait for the frame's memory, it is
+//!   also closed if the frame arrives too slowly to complete within that time.
 //!
-//! A waiting connection is woken by the event that ends the wait: a change of the limiter's state, or a release to the
-//! pool. Only the scan for stalled frames (`watch`) uses the clock.
+//! A waiting connection is woken by the event that ends its wait: a change of the limiter's state, or memory released to the pool. Only the
+//! scan for stalled frames (`watch`) uses the clock.
 
 mod intake;
 mod paced;
@@ -36,21 +36,22 @@ use vela_limiter::{
     policy::State as Policy,
 };
 
-/// Memory that an unfinished frame may use without admission, in bytes: what a pipelining client of small messages
-/// needs. It is less if all connections together would get more than a quarter of the pools.
+/// Bytes that an incomplete frame may use without admission, enough for a client that pipelines small messages. The allowance is reduced if
+/// all connections together would get more than a quarter of the pools.
 const FREE: usize = 8 * 1024;
-/// Bytes that a frame is admitted with first, so that frames which only begin do not take the room of those that
-/// arrive.
+/// Bytes granted to a frame in its first admission step, so that frames that have only begun do not take memory from frames that are
+/// actually arriving.
 const FIRST_PART: usize = 128 * 1024;
-/// Frames up to these sizes have pools of their own, so that they never wait for larger ones. The second number is the
-/// pool's share in eighths. The largest frames have the rest.
+/// The size classes of frames, each with its own memory pool so that small frames never wait for larger ones. Each entry is the maximum
+/// frame size in bytes and the pool's share in eighths. Larger frames get the remaining share.
 const CLASSES: [(usize, u64); 2] = [(128 * 1024, 1), (1088 * 1024, 3)];
-/// The pool of unauthenticated connections, so that no other connection waits for their frames. It has one more eighth.
+/// The index of the separate pool for unauthenticated connections, so that no other connection waits for their frames. This pool has an
+/// extra eighth.
 const UNAUTHENTICATED_POOL: usize = CLASSES.len() + 1;
-/// The share of a core where nothing bounds unfinished frames.
+/// The value of a core's pool share when the memory for incomplete frames is unlimited.
 const UNBOUNDED: u64 = u64::MAX;
 
-/// Counts roots into the limiter.
+/// Reports the allocation and release of receive buffers (roots) to the memory limiter.
 struct Counted(Arc<MemoryLimiter>);
 
 impl Accounting for Counted {
@@ -63,17 +64,17 @@ impl Accounting for Counted {
     }
 }
 
-/// Where the next bytes of a connection go.
+/// The buffer into which a connection's next bytes are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Source {
-    /// To the unfinished frame, and no further than its end.
+    /// Read directly into the incomplete frame, and not past its end.
     Frame,
-    /// To the core's buffer, so many at most.
+    /// Read at most this many bytes into the core's shared receive buffer.
     Buffer(usize),
 }
 
 impl Source {
-    /// The same source, limited to `bytes` if it is the buffer.
+    /// Limits a read into the shared receive buffer to `bytes`. A read into a frame is unchanged.
     pub(super) fn at_most(self, bytes: usize) -> Self {
         match self {
             Self::Frame => Self::Frame,
@@ -85,42 +86,43 @@ impl Source {
 /// The inbound memory state of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
-    /// The request to a pool for the unfinished frame.
+    /// The pool reservation for the connection's incomplete frame.
     claim: Option<Claim>,
-    /// The connection is in `Memory::waiting`.
+    /// Whether the connection is listed in `Memory::waiting`.
     listed: bool,
-    /// The connection is counted as retaining bytes.
+    /// Whether the connection is counted among the connections that retain inbound bytes.
     counts: bool,
-    /// The connection is counted as held for lack of memory.
+    /// Whether the connection is counted as paused for lack of memory.
     held: bool,
-    /// Bytes of the unfinished frame at the last check.
+    /// The bytes of the incomplete frame that had arrived at the last check.
     arrived: usize,
-    /// When a byte last arrived, or reading was last impossible, in milliseconds.
+    /// The time in milliseconds at which a byte last arrived, or the broker was last unable to read the connection.
     moved_ms: u64,
-    /// At the last check the connection was held, and its peer had closed its side.
+    /// Whether, at the last check, the connection was paused and its peer had closed its side.
     pub(super) left: bool,
-    /// The connection is queued to be dropped.
+    /// Whether the connection is queued to be dropped.
     pub(super) closing: bool,
-    /// When the measurement of the frame's rate began, and the frame's bytes at that time.
+    /// The start time of the current measurement of the frame's arrival rate, and the frame's bytes at that time.
     pace: Option<Box<(u64, usize)>>,
-    /// The connection is in the list of the periodic scan.
+    /// Whether the connection is listed in the periodic scan for stalled frames.
     pub(super) watched: bool,
     paced: Paced,
 }
 
 impl Inbound {
-    /// Whether the core neither lends the connection memory, nor makes it wait for some, nor is about to drop it.
+    /// Returns whether the connection may move to another core: it holds no pool memory, waits for no memory, and is not about to be
+    /// dropped.
     pub(super) fn may_move(&self) -> bool {
         self.claim.is_none() && !self.listed && !self.held && !self.closing && self.paced.is_empty()
     }
 
-    /// Bytes have arrived. Each byte restarts the frame timeout, the first of a new frame included.
+    /// Records that bytes have arrived. Every byte restarts the frame timeout, including the first byte of a new frame.
     pub(super) fn moved(&mut self, now: Now) {
         self.moved_ms = now.ms;
     }
 }
 
-/// A request to a pool.
+/// A request for pool memory for one incomplete frame.
 #[derive(Debug, Clone, Copy)]
 struct Claim {
     pool: u8,
@@ -135,22 +137,22 @@ pub(super) struct Memory {
     pub(super) intake: Arc<Intake>,
     cores: u16,
     listener: Listener,
-    /// What new roots are counted in; none in `disabled`.
+    /// The accounting hook for new receive buffers (roots), or `None` if the limiter's mode is `disabled`.
     accounting: Option<Arc<dyn Accounting>>,
     counted: Arc<dyn Accounting>,
-    /// Connections that wait for the limiter.
+    /// The connections that are waiting for the memory limiter.
     waiting: Vec<usize>,
-    /// Memory of unfinished frames by size (small, medium, large), and of frames before authentication.
+    /// The memory pools for incomplete frames: one per size class (small, medium, large), and one for unauthenticated connections.
     pools: [Budget<usize>; UNAUTHENTICATED_POOL + 1],
-    /// A frame has requested memory since the pools were last served, which can make it another frame's turn.
+    /// Whether a frame has requested memory since the pools were last served. A new request can make another frame eligible.
     has_new_request: bool,
-    /// Bytes of all pools together.
+    /// This core's share of inbound memory: the total size of its pools in bytes.
     share: u64,
-    /// Bytes of the frames that wait for publish rates.
+    /// The total bytes of frames that are waiting for publish rate limits.
     paced: u64,
-    /// The engine's buffers as last reported to the limiter.
+    /// The engine's buffer usage as last reported to the limiter.
     reported: Buffers,
-    /// The bytes queued to sockets as last reported.
+    /// The bytes of queued output as last reported to the limiter.
     outbound: usize,
     watch: Watch,
 }
@@ -188,19 +190,19 @@ impl Memory {
         self.intake.sizes
     }
 
-    /// A frame began to trickle.
+    /// Counts a frame that has started to arrive only a few bytes at a time.
     pub(super) fn note_trickle(&self) {
         self.intake.trickles.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// What new roots are counted in.
+    /// Returns the accounting hook for new receive buffers (roots).
     pub(super) fn accounting(&self) -> Option<&Arc<dyn Accounting>> {
         self.accounting.as_ref()
     }
 
-    /// Unfinished frames of all cores get half of the limit, or, without one, a quarter of the budget. Each pool has
-    /// room for two first parts at least. A frame that is larger than its pool is admitted alone, and overdraws it: see
-    /// [`small_limit()`].
+    /// Sizes this core's pools. The incomplete frames of all cores get half of the inbound memory limit, or a quarter of the buffer budget
+    /// if there is no limit. Each pool holds at least twice `FIRST_PART`. A frame larger than its pool is admitted alone and overdraws the
+    /// pool: see [`small_limit()`].
     fn size_pools(&mut self, policy: Policy) {
         let budget = self.intake.limiter.memory().budget();
         let all = match (policy.mode, u64::try_from(policy.limit).unwrap_or(0)) {
@@ -218,7 +220,7 @@ impl Memory {
         }
     }
 
-    /// The allowance of each of so many connections.
+    /// Returns the bytes that each connection's incomplete frame may use without admission, given the number of connections.
     fn free(&self, connections: usize) -> usize {
         let each = self.share / 4 / (connections.max(1) as u64);
         usize::try_from(each)
@@ -226,21 +228,21 @@ impl Memory {
             .clamp(PARTIAL_MIN, FREE)
     }
 
-    /// Whether all retained memory stays within the size of the pools with so many more bytes. Bytes that have not
-    /// arrived must not keep the limiter from clearing.
+    /// Returns whether the retained memory plus `bytes` fits in the pools of all cores. Memory reserved for bytes that have not arrived
+    /// must not keep the limiter throttling.
     fn has_room_for(&self, bytes: usize) -> bool {
         let after = self.intake.limiter.retained().saturating_add(bytes as u64);
         self.share != UNBOUNDED && after <= self.share.saturating_mul(self.cores.into())
     }
 
-    /// Whether any next frame would be admitted at once.
+    /// Returns whether a new frame of any size would be admitted immediately.
     fn is_roomy(&self) -> bool {
         self.pools.iter().take(UNAUTHENTICATED_POOL).all(|pool| {
             pool.waiting() == 0 && pool.used().saturating_add(FIRST_PART as u64) <= pool.limit()
         })
     }
 
-    /// Whether a connection that retains `bytes` has to leave room to others.
+    /// Returns whether a connection that retains `bytes` exceeds its fair share while memory is short.
     fn is_over_share(&self, bytes: usize) -> bool {
         let limiter = &self.intake.limiter;
         self.intake.fairness
@@ -253,7 +255,7 @@ impl Memory {
             )
     }
 
-    /// The connections that the pools admit after memory was released.
+    /// Returns the waiting connections whose frames the pools can now admit.
     fn granted(&mut self) -> Vec<usize> {
         self.has_new_request = false;
         let pools = self.pools.iter_mut();
@@ -262,10 +264,10 @@ impl Memory {
             .collect()
     }
 
-    /// Requests memory so that the root of a frame of `total` bytes may grow to `capacity`. True if it is granted.
+    /// Requests pool memory so that the buffer of a frame of `total` bytes may grow to `capacity`. Returns whether the request is granted.
     ///
-    /// A frame is admitted in two parts, the second of which is all the rest. A frame that has both never waits again,
-    /// and while all others wait a pool is overdrawn by no more than one frame.
+    /// A frame is admitted in two steps: `FIRST_PART`, and then the rest. A fully admitted frame never waits again, and even if all other
+    /// frames are waiting, a pool is overdrawn by at most one frame.
     fn admit(
         &mut self,
         engine: &mut impl CoreEngine,
@@ -316,7 +318,7 @@ impl Drop for Memory {
 }
 
 impl Memory {
-    /// Updates the shared counters with what this core holds now.
+    /// Updates the shared memory counters with this core's current buffer usage.
     fn report(&mut self, held: Buffers, outbound: usize) {
         let memory = self.intake.limiter.memory();
         let before = std::mem::replace(&mut self.reported, held);
@@ -340,12 +342,12 @@ impl Memory {
 }
 
 impl Conn {
-    /// Bytes of inbound memory that this connection keeps alive.
+    /// Returns the bytes of inbound memory that this connection keeps alive.
     fn retained(&self) -> usize {
         self.decoder.retained() + self.queued_roots
     }
 
-    /// The broker is not reading, so the silence does not count against the peer.
+    /// Restarts the frame timeout, because the broker is not reading and the peer is not to blame for the delay.
     fn excuse(&mut self, now: Now) {
         self.inbound.moved_ms = now.ms;
         self.inbound.pace = None;
@@ -353,7 +355,8 @@ impl Conn {
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
-    /// Where to read this connection's next bytes to. `None`: it may not be read now, and is woken when it may.
+    /// Returns the buffer into which the connection's next bytes are read. Returns `None` if the connection must not be read now, in which
+    /// case it is woken later.
     pub(super) fn source(&mut self, key: usize, now: Now) -> Option<Source> {
         let source = self.find_source(key, now);
         if let Some(conn) = self.conns.get_mut(key) {
@@ -382,7 +385,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let (wanted, ends_frame) = match rule {
             ReadRule::Read => (conn.queue.is_empty() && self.engine.wants_frames(id), false),
             ReadRule::Ahead if self.memory.reads_ahead(conn) => (true, false),
-            // A frame that has memory of a pool must not keep it for as long as the rate likes.
+            // Finish reading a frame that holds pool memory, so that a rate limit cannot tie up that memory indefinitely.
             ReadRule::Ahead => (
                 conn.decoder.missing().is_some()
                     && (conn.inbound.claim.is_some() || conn.decoder.retained() > free),
@@ -395,7 +398,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         let throttled = self.memory.intake.limiter.is_throttled();
         let tight = ends_frame || throttled || self.memory.is_over_share(conn.retained());
-        // What is read now is likely to become debt again.
+        // Read only a little if the connection just paid off a rate limit debt, because new frames will probably exceed the rate again.
         let limit = match rule == ReadRule::Read && conn.inbound.paced.release() {
             true => free / 2,
             false => self.memory.buffer_limit(conn, free),
@@ -405,8 +408,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             conn.decoder.missing(),
             conn.decoder.announced(),
         ) {
-            // Read through the buffer, the frame's end arrives with the following frames, and its root gets its final
-            // size.
+            // When read through the shared buffer, the frame's end arrives together with the following frames, so its own buffer needs the
+            // full frame size.
             let (capacity, source) = if tight || missing >= IN_PLACE_MIN {
                 (capacity, Source::Frame)
             } else {
@@ -414,7 +417,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             };
             let engine = &mut self.engine;
             if capacity <= free || self.memory.admit(engine, key, conn, total, capacity) {
-                // The pool has reserved the whole frame. Growing in steps would copy megabytes in one turn.
+                // The pool has reserved the whole frame, so allocate it at once. Growing in steps would copy megabytes in one loop
+                // iteration.
                 if capacity > FIRST_PART
                     && rule == ReadRule::Read
                     && self.memory.has_room_for(total)
@@ -423,7 +427,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 }
                 return Some(source);
             }
-            // With one more waiter all frames of a pool may be waiting, and then the pool admits the first.
+            // With this new waiter, all frames of a pool may now be waiting. The pool then admits the first frame to avoid a deadlock.
             self.serve_pools();
         } else if tight {
             if !std::mem::replace(&mut conn.inbound.listed, true) {
@@ -441,7 +445,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         None
     }
 
-    /// Accounts for what a connection still holds after its frames were handed to the engine.
+    /// Updates the accounting of the inbound memory that a connection still holds after its frames were passed to the engine.
     pub(super) fn note_inbound(&mut self, key: usize, now: Now) {
         let free = self.memory.free(self.conns.len());
         let Some(conn) = self.conns.get_mut(key) else {
@@ -455,7 +459,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             conn.inbound.pace = None;
             if let Some(claim) = claim {
                 self.memory.watch.note_completed(claim.pool);
-                // This is the next frame. With the claim of the last one, a busy producer would never let another have the pool.
+                // A new frame has begun, so release the previous frame's reservation. Otherwise a busy producer would keep the pool from
+                // other connections forever.
                 self.release_claim(key);
                 return self.note_inbound(key, now);
             }
@@ -468,7 +473,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         let capacity = conn.decoder.retained();
         match (conn.decoder.announced(), conn.decoder.next_capacity()) {
             (Some(total), Some(_)) if capacity > free => {
-                // These bytes have already arrived. If the pool is exhausted, no more are read until it has room.
+                // These bytes have already arrived, so charge them anyway. If the pool is exhausted, no more are read until it has
+                // capacity.
                 self.memory
                     .admit(&mut self.engine, key, conn, total, capacity);
                 if self.memory.has_new_request {
@@ -507,7 +513,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Releases all that a closed connection holds or waits for.
+    /// Releases all inbound memory that a closed connection holds or is waiting for.
     pub(super) fn release_inbound(&mut self, key: usize) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
@@ -527,8 +533,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.release_claim(key);
     }
 
-    /// Reports the engine's buffers at the end of a turn, and shrinks its caches while memory is short. The core that
-    /// exceeds the budget wakes the others, which do the same. So memory is released by events, and a cache alone never
+    /// Reports the engine's buffer usage at the end of a loop iteration, and shrinks the engine's caches while memory is short. The core
+    /// that exceeds the budget wakes the other cores, which do the same. Memory is thus released without polling, and a cache alone never
     /// keeps the limiter active.
     pub(super) fn settle_memory(&mut self) {
         let (held, outbound) = (self.engine.buffer_memory(), self.memory.watch.outbound);
@@ -540,8 +546,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Applies a changed state of the limiter: whether new roots are counted, the sizes of the pools, and waking the
-    /// connections that waited.
+    /// Applies a change of the memory limiter's state: updates buffer accounting and pool sizes, and wakes waiting connections. Returns
+    /// whether the state had changed.
     pub(super) fn follow_limiter(&mut self) -> bool {
         if !self.memory.listener.begin() {
             return false;
@@ -568,9 +574,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 }
 
 impl Memory {
-    /// Bytes to read at once into the core's buffer.
+    /// Returns the maximum number of bytes to read at once into the core's shared receive buffer.
     fn buffer_limit(&self, conn: &Conn, free: usize) -> usize {
-        // Half, because the root of an unfinished frame is up to twice as large as the bytes that have arrived.
+        // When memory is short, read half the allowance, because an incomplete frame's buffer can be twice the size of the received bytes.
         if conn.unauthenticated.is_none() && self.is_roomy() {
             usize::MAX
         } else {

@@ -1,4 +1,4 @@
-//! Charges the metadata to the account of memory, key by key.
+//! Charges each metadata key to the broker's memory account.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -10,13 +10,14 @@ use vela_limiter::{Account, Charge, Kind};
 use vela_log_io::meta::{Meta, MetaError};
 use vela_metadata::keys::{KeyResidence, Table};
 
-/// See the module.
+/// Holds a charge in the broker's memory account for each metadata key that uses memory.
 pub(super) struct MetaCharges {
     account: Account,
-    /// A cluster has all keys in memory, and a backup reads them at once.
+    /// Whether all keys are charged. A cluster keeps all keys in memory, and a backup reads them
+    /// all at once.
     has_all_keys: bool,
     hasher: RandomState,
-    /// By the hash of the key.
+    /// The charge of each key, indexed by the key's hash.
     charges: Mutex<BTreeMap<u64, Charge>>,
 }
 
@@ -37,7 +38,8 @@ impl MetaCharges {
         }
     }
 
-    /// Charges what a data directory has. A cluster announces all its keys as changes.
+    /// Charges the existing keys of a data directory. A cluster does not need this, because it
+    /// announces all its keys as changes.
     pub(super) fn load(&self, meta: &impl Meta) -> Result<(), MetaError> {
         for table in Table::ALL.iter().filter(|table| self.is_charged(**table)) {
             for (key, found) in meta.list(table.all())? {
@@ -47,7 +49,8 @@ impl MetaCharges {
         Ok(())
     }
 
-    /// A key has a value of this length now, or none.
+    /// Updates a key's charge. `length` is the new length of its value, or `None` if the key was
+    /// deleted.
     pub(super) fn changed(&self, key: &str, length: Option<usize>) {
         let hash = self.hasher.hash_one(key);
         let mut charges = self.charges.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,4 +1,5 @@
-//! Where metadata is kept: in the data directory, or in a cluster's etcd.
+//! A common interface to the metadata, which is stored in the data directory or in a cluster's
+//! metadata store.
 
 use std::sync::Arc;
 
@@ -7,16 +8,17 @@ use vela_log_io::meta::{
     MetaError, MetaReply, MetaRequest, MetaResult, MetaService, MetaStatus, Versioned,
 };
 
-/// See the module.
+/// The broker's metadata backend: the data directory or a cluster's metadata store.
 pub(super) enum MetaStore {
-    /// Whoever changes a key announces that.
+    /// The store in the data directory. The code that changes a key must notify the cores.
     Local(Arc<MetaService>),
-    /// The node announces every change, and answers one when all brokers have applied it.
+    /// The cluster's store. The cluster node notifies the cores of every change, and completes a
+    /// change once all brokers have applied it.
     Cluster(Handle),
 }
 
 impl MetaStore {
-    /// As [`MetaService::request`].
+    /// Submits a metadata request, like [`MetaService::request`].
     pub(super) fn request(
         &self,
         request: MetaRequest,
@@ -56,7 +58,8 @@ impl MetaStore {
         Ok(())
     }
 
-    /// As [`MetaService::list_keys`]. A cluster's values are in memory, and a list shares them.
+    /// Lists keys, like [`MetaService::list_keys`]. In a cluster the values are included, because
+    /// they are in memory and need no copy.
     pub(super) fn list_keys(
         &self,
         prefix: String,
@@ -68,7 +71,8 @@ impl MetaStore {
         }
     }
 
-    /// Answers without a value when all cores have every change that a cluster's store has now.
+    /// Calls `done` with an empty value once all cores have applied every change that is currently
+    /// in the cluster's store.
     pub(super) fn sync(&self, done: impl FnOnce(MetaResult) + Send + 'static) {
         match self {
             Self::Local(_) => done(Ok(MetaReply::Value(None))),
@@ -82,7 +86,8 @@ impl MetaStore {
         }
     }
 
-    /// A cluster's condition is in the node's status.
+    /// Returns the status of the local store. For a cluster this is the default, because the node's
+    /// status covers the metadata store.
     pub(super) fn status(&self) -> MetaStatus {
         match self {
             Self::Local(service) => service.status(),

@@ -1,4 +1,5 @@
-//! The metadata store as the cores and HTTP share it: requests go to its thread, and changes go to all cores.
+//! Shares the metadata store between the cores and the HTTP thread. Requests go to the metadata
+//! thread, and changes are broadcast to all cores.
 
 use super::dynamic::Dynamic;
 use super::meta_charges::MetaCharges;
@@ -14,12 +15,13 @@ use vela_log::wal::Wake;
 use vela_log_io::meta::{MetaError, MetaReply, MetaRequest, MetaResult};
 use vela_metadata::Table;
 
-/// Changes that may wait for a core. When a core lags further, the metadata thread blocks.
+/// Maximum number of metadata changes queued for a core. If a core lags further, the metadata
+/// thread blocks.
 const CHANGES: usize = 4096;
 
 type Callback = Box<dyn FnOnce(MetaResult) + Send>;
 
-/// A change on its way to one core.
+/// A metadata change that is queued for one core.
 struct Notification {
     key: String,
     value: Option<Bytes>,
@@ -39,10 +41,11 @@ impl Drop for CompletionGuard {
     }
 }
 
-/// The changes that wait for each core.
+/// The receiving ends of the metadata change queues, one per core.
 pub(super) struct Changes(Vec<Receiver<Notification>>);
 
-/// The receivers of changes: the dynamic settings first, then every core.
+/// The subscribers to metadata changes. The dynamic settings are notified first, and then every
+/// core.
 pub(super) struct Subscribers {
     dynamic: Arc<Dynamic>,
     pub(super) charges: MetaCharges,
@@ -51,7 +54,8 @@ pub(super) struct Subscribers {
 }
 
 impl Subscribers {
-    /// For cores, each of which is woken by its entry of `wakes`. Returns the cores' ends too.
+    /// Creates one subscriber per entry of `wakes`, which wakes that core. Also returns the cores'
+    /// receiving ends.
     pub(super) fn new(dynamic: Arc<Dynamic>, wakes: &[Wake]) -> (Arc<Self>, Changes) {
         let channel = |wake| {
             let (sender, receiver) = bounded(CHANGES);
@@ -70,7 +74,8 @@ impl Subscribers {
         )
     }
 
-    /// `completion` is dropped when all cores have applied the change.
+    /// Notifies all subscribers of a changed key. `completion` is dropped once all cores have
+    /// applied the change.
     pub(super) fn notify(
         &self,
         key: &str,
@@ -88,7 +93,7 @@ impl Subscribers {
                 value: value.cloned(),
                 _completion: completion.clone(),
             };
-            // A core that has stopped has dropped its receiver.
+            // Sending fails only if the core has stopped and dropped its receiver.
             if sender.send(notification).is_ok() {
                 wake();
             }
@@ -96,7 +101,7 @@ impl Subscribers {
     }
 }
 
-/// The metadata store, which notifies all cores of each change, in one order.
+/// The metadata store, which notifies all cores of each change in the same order.
 pub(super) struct SharedMeta {
     pub(super) service: MetaStore,
     subscribers: Arc<Subscribers>,
@@ -127,20 +132,21 @@ impl SharedMeta {
         (shared, channels)
     }
 
-    /// Gets a permit after each change of a cluster's record, whichever broker has made it.
+    /// Returns a `Notify` that is signaled after each change of a cluster record, by any broker.
     pub(super) fn clusters_changed(&self) -> Arc<Notify> {
         Arc::clone(&self.subscribers.clusters_changed)
     }
 
-    /// `done` gets a read's result or an error at once, and a change's result when every core has
-    /// applied the change.
+    /// Submits a metadata request. `done` gets a read's result or an error immediately, and a
+    /// change's result once every core has applied the change.
     pub(super) fn request(&self, request: MetaRequest, done: Callback) {
         let change = match &request {
             MetaRequest::Put { key, value, .. } => Some((key.clone(), Some(value.clone()))),
             MetaRequest::Delete { key, .. } => Some((key.clone(), None)),
             MetaRequest::Get { .. } | MetaRequest::List { .. } | MetaRequest::NewEpoch => None,
         };
-        // The service drops the closure of a request that it refuses, so the closure cannot own the callback.
+        // Share the callback instead of moving it into the closure, because the service drops the
+        // closure if it rejects the request.
         let done = Arc::new(Mutex::new(Some(done)));
         let take = |done: &Mutex<Option<Callback>>| {
             done.lock().unwrap_or_else(PoisonError::into_inner).take()
@@ -175,7 +181,8 @@ pub(super) struct MetaChannel {
 }
 
 impl MetaChannel {
-    /// The callback of a request. `reply` runs on the metadata thread.
+    /// Creates the callback that sends a request's result back to this core. `reply` runs on the
+    /// metadata thread.
     fn callback(&self, reply: impl FnOnce(MetaResult) -> Reply + Send + 'static) -> Callback {
         let (core, wake) = (self.reply_sender.clone(), Arc::clone(&self.wake));
         Box::new(move |result| {
@@ -197,7 +204,8 @@ impl MetaChannel {
 
     fn write(&self, request: MetadataRequest) -> Result<(), MetaError> {
         let announces = match (&self.shared.service, request.token, &request.value) {
-            // A cluster keeps them with their shard, so that publishing needs no etcd.
+            // A cluster stores ledger id reservations in the shard's manifest, so that publishing
+            // does not depend on the metadata store.
             (MetaStore::Cluster(node), MetadataToken::LedgerIds(shard), Some(mark)) => {
                 let reply =
                     Reply::Write(request.token, Ok(node.reserve_ledgers(shard, mark.clone())));
@@ -273,7 +281,7 @@ fn written(result: MetaResult) -> Result<bool, WriteError> {
     }
 }
 
-/// The text of an error, or of a reply that does not fit its request.
+/// Returns the error message for a failed request, or for a reply of the wrong kind.
 pub(super) fn error_text(result: MetaResult) -> String {
     match result {
         Err(error) => error.to_string(),
@@ -303,13 +311,14 @@ impl Transport for MetaChannel {
     }
 
     fn take_changes(&mut self, mut apply: impl FnMut(Change<'_>)) {
-        // Cheaper than a failed receive, and the common case.
+        // An empty queue is the common case, and checking for it is cheaper than a failed receive.
         if self.changes.is_empty() {
             return;
         }
         for change in self.changes.try_iter() {
             apply(match Table::DynamicSetting.has(&change.key) {
-                // These are the newest settings, so later notifications may change nothing more.
+                // This applies the latest settings, so later queued notifications may have no
+                // further effect.
                 true => Change::Settings(self.shared.subscribers.dynamic.engine()),
                 false => Change::Key(&change.key, change.value.as_ref()),
             });
@@ -337,7 +346,8 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(60);
     const KEY: &str = "config/maxConsumerMetadataSize";
 
-    /// A store, the channels of two cores, and the numbers of the cores as they are woken.
+    /// Returns a store, the channels of two cores, and a function that yields each core's number as
+    /// it is woken.
     fn shared() -> (Arc<SharedMeta>, Vec<MetaChannel>, impl Fn() -> u8) {
         let service = MetaService::spawn(Box::new(MemoryMeta::default()), 16).unwrap();
         let dynamic = Arc::new(Dynamic::new(

@@ -1,16 +1,18 @@
-//! Moving connections between cores. The socket and what has been read of it travel with the engine's session.
+//! Moves connections between cores. The socket and its buffered input move together with the
+//! engine's session.
 
 use super::conn::{Conn, Reading, State};
 use super::contract::{ConnId, CoreEngine, CoreId, Now, Parcel, Storage};
 use super::core::Core;
 use vela_base::invariant::broken;
 
-/// How long a connection stays on the core that it was handed to for relief, in milliseconds. Without it, its old core
-/// may look idle enough to take it back.
+/// How long a connection stays on a core after being moved there to relieve a saturated core, in
+/// milliseconds. Otherwise its old core might look idle enough to take it back.
 const RELIEF_MS: u64 = 10_000;
 
 impl Conn {
-    /// False also while the connection waits for something that only its present core would report.
+    /// Returns whether the connection may move now. It may not while it waits for an event that
+    /// only its current core would report.
     fn may_move(&self, now: Now) -> bool {
         self.state == State::Open
             && self.stays_until_ms <= now.ms
@@ -23,8 +25,8 @@ impl Conn {
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
-    /// Moves a connection whose traffic goes mostly to the core `topics`, if it is better off elsewhere. One that
-    /// cannot move now is reported again.
+    /// Moves a connection, whose traffic goes mostly to core `topics`, if another core suits it
+    /// better. If it cannot move now, the engine reports it again later.
     pub(super) fn place(&mut self, id: ConnId, topics: CoreId, now: Now) {
         let post = &self.post;
         self.placement
@@ -47,14 +49,14 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.engine.depart(id, to, Box::new(conn));
     }
 
-    /// Takes in a connection that has moved here.
+    /// Adopts a connection that has moved to this core.
     pub(super) fn take_over(&mut self, id: ConnId, socket: Parcel, now: Now) {
         let Ok(mut conn) = socket.downcast::<Conn>() else {
             self.engine.closed(id, now);
             return broken!("{id:?} arrives without its socket");
         };
         (conn.id, conn.reading) = (Some(id), Reading::Due);
-        // These were listed on the old core.
+        // Reset the flags that refer to the old core's scan lists.
         conn.trickle.listed = false;
         conn.inbound.watched = false;
         let key = self.link(id, |token| {

@@ -1,42 +1,52 @@
-//! Whether a core waits a little for more before it reads.
+//! Decides whether a core batches its socket reads on a periodic timer, the *tick*.
 //!
-//! Below saturation the cost of a core is its turns, not its bytes: each turn has its system calls, its synced write
-//! and its sleep. So while messages arrive more often than a tick, connections with small reads are read together at
-//! the tick. But that only slows down a client that sends its next message when the last is answered. The protocol does
-//! not identify such clients, so the core periodically compares the rate of frames with ticks and without. Ticks also
-//! stop when the bytes of one tick are worth a turn of their own.
+//! Below saturation, a core's cost depends on its number of event loop iterations (turns), not on
+//! its bytes: each iteration has its system calls, its synced write and its sleep. So while
+//! messages arrive more often than once per tick, connections with small reads are read together at
+//! the tick. However, ticks only slow down a synchronous client, which sends its next message after
+//! the previous response. The protocol does not identify such clients, so the core periodically
+//! compares the frame rate with and without ticks. Ticks also stop when one tick brings enough
+//! bytes to justify separate iterations.
 //!
-//! A tick may be stretched beyond the configured one ([`super::spacing`]). Nobody asked for that wait, so it has to gather
-//! more than one waiting client sends. And the device stalls without it, so one bad measurement does not end it.
-//! It is also stretched by half while writes go to a database, whose servers spend far more on each than the core on a turn.
+//! A tick may be *stretched* beyond the configured interval ([`super::spacing`]). The user did not
+//! ask for that delay, so a stretched tick must batch more frames than one synchronous client
+//! sends. But the disk stalls without it, so a single bad measurement does not disable it. The tick
+//! is also stretched by half while writes go to a database, whose servers spend far more CPU per
+//! write than the core does per iteration.
 
 use super::spacing::STRETCHED_MAX_US;
 
-/// The length of a measurement: in frames without ticks, and in ticks with them.
+/// The length of a frame rate measurement: `FRAMES` frames while ticks are off, and `TICKS` ticks
+/// while they are on.
 const FRAMES: u64 = 32;
 const TICKS: u64 = 16;
-/// Ticks without a byte after which a connection is woken by readiness again.
+/// Number of ticks without data after which a connection goes back to being woken by socket
+/// readiness.
 const SILENT_TICKS: u64 = 8;
-/// Bytes that are worth a turn.
+/// Number of bytes per tick that justify a separate event loop iteration, so that batching is not
+/// needed.
 const WORTH: u64 = 64 * 1024;
 /// How long ticks continue before the core measures the rate without them again, in microseconds.
 const AGAIN_US: u64 = 1_000_000;
 /// The delay before ticks are tried again after they lowered the rate, in microseconds. It doubles from the first value
 /// up to the second.
 const RETRY_US: (u64, u64) = (100_000, 3_200_000);
-/// Bad measurements in a row that suspend a stretched tick, for the longest of those delays.
+/// Number of consecutive bad measurements after which a stretched tick is suspended for the maximum
+/// retry delay.
 const STRIKES: u32 = 3;
-/// So many frames in the time of a tick may come from a few clients that wait for each commit of a database.
+/// Number of frames per tick that a few synchronous clients may produce while writes go to a
+/// database.
 const DATABASE_FRAMES: u64 = 8;
 
-/// See the module.
+/// Decides whether a core batches its socket reads on a periodic timer (tick), and when the next
+/// tick is due.
 #[derive(Debug)]
 pub(super) struct Pace {
     configured_us: u64,
     every_us: u64,
-    /// When the next tick is; `None`: sockets are read as soon as they are ready.
+    /// The time of the next tick, or `None` if sockets are read as soon as they are ready.
     tick_us: Option<u64>,
-    /// Bytes since the last tick.
+    /// Bytes read since the last tick.
     tick_bytes: u64,
     measurement: Measurement,
     /// Frames per second in the last measurement without ticks.
@@ -44,17 +54,18 @@ pub(super) struct Pace {
     /// The earliest time to switch between ticks and no ticks.
     change_at_us: u64,
     retry_us: u64,
-    /// Bad measurements of a stretched tick since the last good one.
+    /// The number of bad measurements of a stretched tick since the last good measurement.
     strikes: u32,
     writes_to_database: bool,
 }
 
-/// How one connection sends. One that sends a single frame and falls silent would cost an empty read at each tick.
+/// The sending pattern of one connection. A connection that sends a single frame and then goes idle
+/// is not polled, because it would cost an empty read at each tick.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Cadence {
-    /// When a read last brought something, in milliseconds.
+    /// The time of the last read that returned data, in milliseconds.
     read_ms: u64,
-    /// That read followed soon after the one before.
+    /// Whether the last read with data followed shortly after the previous such read.
     continued: bool,
 }
 
@@ -64,11 +75,11 @@ impl Cadence {
     }
 }
 
-/// The input of the current measurement.
+/// The input counted during the current frame rate measurement.
 #[derive(Debug, Default)]
 struct Measurement {
     since_us: u64,
-    /// Turns that took in frames.
+    /// The number of event loop iterations that received frames.
     turns: u64,
     frames: u64,
     bytes: u64,
@@ -82,7 +93,7 @@ impl Measurement {
 }
 
 impl Pace {
-    /// Ticks every so many microseconds; 0: never.
+    /// Creates the state for a tick interval of `every_us` microseconds. 0 disables ticks.
     pub(super) fn new(every_us: u64) -> Self {
         Self {
             configured_us: every_us,
@@ -98,7 +109,8 @@ impl Pace {
         }
     }
 
-    /// Changes the length of a tick to the configured one or more. Ticks pause until the next measurement is complete.
+    /// Sets the tick interval to `every_us`, which is at least the configured interval. Ticks pause
+    /// until the next measurement is complete.
     pub(super) fn stretch_to(&mut self, every_us: u64) {
         let every_us = match self.writes_to_database {
             true => every_us.max(self.configured_us * 3 / 2),
@@ -114,7 +126,7 @@ impl Pace {
         self.measurement = Measurement::default();
     }
 
-    /// Says whether the core's writes go to a database.
+    /// Sets whether the core's writes go to a database, which lengthens the tick.
     #[inline]
     pub(super) fn suit_database(&mut self, writes_to_database: bool) {
         if std::mem::replace(&mut self.writes_to_database, writes_to_database) != writes_to_database
@@ -128,8 +140,9 @@ impl Pace {
         self.every_us > self.configured_us
     }
 
-    /// Whether the time of a stretched tick brings less than `percent` of the frames of one waiting client. Those are a SEND
-    /// and its ACK, but the longest tick counts only the SEND: it has to gather wherever the default does.
+    /// Returns whether a stretched tick batches less than `percent` percent of the frames that one
+    /// synchronous client sends. Such a client sends a SEND and an ACK. For the longest tick only
+    /// the SEND counts, so that it batches wherever the default tick would.
     fn gathers_less_than(&self, percent: u64, now_us: u64) -> bool {
         let lone = if self.writes_to_database {
             DATABASE_FRAMES
@@ -142,30 +155,34 @@ impl Pace {
         self.is_stretched() && self.measurement.each(frames, self.every_us, now_us) < lone * percent
     }
 
-    /// Ends the ticks after a pause or a burst. A stall causes both, so stretched ticks may resume at once.
+    /// Stops ticking after an idle period or a burst. A disk stall causes both, so stretched ticks
+    /// may resume immediately.
     fn interrupt(&mut self) {
         if self.tick_us.take().is_some() && self.is_stretched() {
             self.change_at_us = 0;
         }
     }
 
-    /// Whether connections wait for the tick.
+    /// Returns whether reads are currently batched on the tick.
     pub(super) fn ticks(&self) -> bool {
         self.tick_us.is_some()
     }
 
-    /// Whether a connection that is about to be read brought something at the last tick, and will likely at this one.
+    /// Returns whether a connection that is about to be read had data at the last tick, and so
+    /// probably has data now.
     pub(super) fn is_steady(&self, cadence: Cadence, now_ms: u64) -> bool {
         self.ticks() && cadence.silence(now_ms) <= self.ms(3) / 2
     }
 
-    /// Records a read, which `brought` bytes or not. True if the connection is worth a read at the next tick.
+    /// Records a read, where `brought` says whether it returned data. Returns whether the
+    /// connection should be polled at the next tick.
     pub(super) fn awaits(&self, cadence: &mut Cadence, brought: bool, now_ms: u64) -> bool {
         let lately = cadence.silence(now_ms) <= self.ms(SILENT_TICKS);
         let mut worth = lately;
         if brought {
             cadence.read_ms = now_ms;
-            // After a silence the connection is expected to behave as it did the last time.
+            // After an idle period, the connection is expected to behave as it did after the
+            // previous idle period.
             worth |= std::mem::replace(&mut cadence.continued, lately);
         }
         worth && self.ticks()
@@ -175,16 +192,16 @@ impl Pace {
         (ticks * self.every_us).div_ceil(1000)
     }
 
-    /// When the next tick is due, if there are any.
+    /// Returns the time of the next tick in microseconds, or `None` if ticks are off.
     pub(super) fn next_us(&self) -> Option<u64> {
         self.tick_us
     }
 
-    /// Whether the tick is due; the next one is set then.
+    /// Returns whether a tick is due, and if so schedules the next tick.
     pub(super) fn begin(&mut self, now_us: u64) -> bool {
         match self.tick_us {
             Some(at) if at <= now_us => {
-                // A late tick does not make the next one due at once.
+                // After a late tick, wait at least half an interval before the next tick.
                 self.tick_us = Some((at + self.every_us).max(now_us + self.every_us / 2));
                 self.tick_bytes = 0;
                 true
@@ -193,13 +210,13 @@ impl Pace {
         }
     }
 
-    /// A turn took in so many frames and bytes.
+    /// Records the frames and bytes that one event loop iteration received.
     pub(super) fn turn(&mut self, frames: usize, bytes: usize, now_us: u64) {
         if self.every_us == 0 {
             return;
         }
         if now_us.saturating_sub(self.measurement.since_us) > 2 * TICKS * self.every_us {
-            // There was a pause, or hardly any input.
+            // The core was idle or had hardly any input, so restart the measurement.
             self.interrupt();
             self.measurement = Measurement {
                 since_us: now_us,
@@ -222,11 +239,12 @@ impl Pace {
         }
     }
 
-    /// Evaluates a measurement with ticks. True if the measurement is complete.
+    /// Evaluates the current measurement while ticks are on. Returns whether the measurement is
+    /// complete.
     fn judge_ticks(&mut self, bytes: u64, now_us: u64) -> bool {
         let measurement = &self.measurement;
-        // A flood is read between the ticks, in portions that may each be small. Quiet connections beside it would
-        // wait for a tick that saves no turn.
+        // A high-volume connection is read between ticks, possibly in small portions. Stop ticking
+        // then, because quiet connections would wait for a tick that saves no loop iteration.
         self.tick_bytes += bytes;
         if self.tick_bytes >= WORTH {
             self.interrupt();
@@ -257,7 +275,8 @@ impl Pace {
         true
     }
 
-    /// Evaluates a measurement without ticks. True if the measurement is complete.
+    /// Evaluates the current measurement while ticks are off. Returns whether the measurement is
+    /// complete.
     fn judge_events(&mut self, now_us: u64) -> bool {
         let measurement = &self.measurement;
         if measurement.frames < FRAMES {
@@ -268,7 +287,8 @@ impl Pace {
         if often && !flood && now_us >= self.change_at_us && !self.gathers_less_than(150, now_us) {
             let rate = measurement.each(measurement.frames, 1_000_000, now_us);
             self.free_rate = match self.strikes {
-                // If a stall caused the strike, this measurement has the burst after it.
+                // If a disk stall caused the last bad measurement, this measurement includes the
+                // burst that followed, so keep the lower rate.
                 1..STRIKES => rate.min(self.free_rate),
                 _ => rate,
             };
@@ -286,7 +306,8 @@ mod tests {
 
     const TICK: u64 = 2000;
 
-    /// Frames of 150 bytes arrive at a fixed interval for a second. Returns the number of turns.
+    /// Simulates one second of 150-byte frames arriving at a fixed interval. Returns the number of
+    /// event loop iterations.
     fn steady(mut pace: Pace, every_us: u64) -> u64 {
         let (mut turns, mut read) = (0, 0);
         for now in (0..1_000_000).step_by(10) {
@@ -305,7 +326,8 @@ mod tests {
         turns
     }
 
-    /// A client sends its next frame `pause_us` after the last was read. Returns the frames of a second.
+    /// Simulates a client that sends its next frame `pause_us` after the previous frame was read.
+    /// Returns the number of frames in one second.
     fn one_at_a_time(mut pace: Pace, pause_us: u64) -> u64 {
         let (mut frames, mut comes) = (0, 0);
         for now in (0..1_000_000).step_by(10) {
@@ -367,7 +389,7 @@ mod tests {
             pace.turn(400, 60_000, n * 100);
             assert!(!pace.ticks());
         }
-        // The flood ends, and other clients continue.
+        // The high-volume connection stops sending, and other clients continue.
         for n in 0..100 {
             pace.turn(1, 150, 10_000 + n * 200);
         }

@@ -1,20 +1,23 @@
-//! Which core a connection belongs on.
+//! Decides which core should serve a connection.
 //!
-//! A connection is cheapest on the core of its topics. But a core can only do so much, and on another core the
-//! connection's reads, checksums and sends are work that the topics' core is spared. So a connection goes to its topics
-//! unless their core is busy, and a saturated core hands connections to an idle one.
+//! A connection is cheapest on the core that owns its topics. But a core's capacity is limited, and
+//! moving a connection to another core offloads its reads, checksums and sends. So a connection
+//! moves to its topics' core unless that core is busy, and a saturated core hands connections to an
+//! idle core.
 
 use super::contract::CoreId;
 
-/// The least time over which loads are measured, in microseconds.
+/// The minimum period over which core loads are measured, in microseconds.
 const PERIOD_US: u64 = 100_000;
-/// Connections that a core sends to their topics in one period, so that the loads are measured again before more go.
+/// Maximum number of connections that a core moves to their topics' cores per period, so that loads
+/// are measured again before more move.
 const MOVES_PER_PERIOD: u32 = 16;
-/// Loads are the time that a core spends in turns, in percent. From this load on a core takes connections only from
-/// cores that are about as busy.
+/// A core's load is the percentage of time that it spends working. From a load of `BUSY` on, a core
+/// accepts connections only from cores whose load is at most `ABOUT` points lower.
 const BUSY: u64 = 70;
 const ABOUT: u64 = 10;
-/// From this load on a core hands one connection in each period to a core whose load is `IDLE` at most.
+/// From this load (in percent) on, a core hands one connection per period to a core whose load is
+/// at most `IDLE`.
 const SATURATED: u64 = 95;
 const IDLE: u64 = 50;
 
@@ -22,10 +25,11 @@ const IDLE: u64 = 50;
 #[derive(Debug)]
 pub(super) struct Placement {
     here: CoreId,
-    /// When the period began, and the time that each core had worked by then, in microseconds.
+    /// The start time of the period, and each core's total working time at that point, in
+    /// microseconds.
     since_us: u64,
     worked_us: Vec<u64>,
-    /// The loads in the last period.
+    /// Each core's load in the last period, in percent.
     loads: Vec<u64>,
     moves_left: u32,
 }
@@ -41,7 +45,8 @@ impl Placement {
         }
     }
 
-    /// Begins a new period if it is time. `worked_us` says how long a core has worked since the start.
+    /// Updates the loads and starts a new period if the current period is over. `worked_us` returns
+    /// a core's total working time since startup.
     pub(super) fn measure(&mut self, us: u64, worked_us: impl Fn(CoreId) -> u64) {
         let period_us = us.saturating_sub(self.since_us);
         if period_us < PERIOD_US {
@@ -54,7 +59,8 @@ impl Placement {
         (self.since_us, self.moves_left) = (us, MOVES_PER_PERIOD);
     }
 
-    /// The core to which a connection should move whose traffic goes mostly to the core `topics`.
+    /// Returns the core to which a connection should move, if any, given that its traffic goes
+    /// mostly to core `topics`.
     pub(super) fn choose(&self, topics: CoreId) -> Option<CoreId> {
         let load = |core: CoreId| self.loads.get(usize::from(core)).copied();
         let own = load(self.here).filter(|_| self.moves_left > 0)?;
@@ -66,7 +72,7 @@ impl Placement {
         (own >= SATURATED && *least <= IDLE).then_some(idlest)
     }
 
-    /// A connection has left for the core that [`Self::choose`] named for `topics`.
+    /// Records that a connection has moved to the core that [`Self::choose`] returned for `topics`.
     pub(super) fn moved(&mut self, topics: CoreId) {
         self.moves_left = match topics == self.here {
             true => 0,
@@ -79,7 +85,7 @@ impl Placement {
 mod tests {
     use super::*;
 
-    /// Core 0 after one period with these loads.
+    /// Returns core 0's placement state after one period with these loads.
     fn with_loads(loads: &[u64]) -> Placement {
         let mut placement = Placement::new(0, loads.len() as CoreId, 0);
         let load = |core| loads.get(usize::from(core)).copied().unwrap_or(0);

@@ -1,20 +1,23 @@
-//! How much of a connection is read before others get their turn.
+//! Limits how much is read from one connection before other connections are served.
 
-/// Bytes read from one connection in a turn, and in one call: the kernel is not interrupted while it copies.
+/// Maximum bytes read from one connection per event loop iteration and per system call. The limit
+/// matters because the kernel's copy cannot be interrupted.
 pub(super) const READ_BUDGET: usize = 256 * 1024;
-/// Frames read from one connection while several publish: about 200 µs of work. Fewer would cost more turns than they
-/// save waiting.
+/// Number of frames to read from one connection at a time while several connections publish: about
+/// 200 µs of work. A smaller number would cost more in extra loop iterations than it saves in
+/// latency.
 const FRAME_BUDGET: usize = 192;
-/// The smallest portion, in bytes.
+/// The minimum read quota of a connection, in bytes.
 const LEAST: usize = 32 * 1024;
 
-/// The portion of one connection, by the size of its frames.
+/// The read quota of one connection, which adapts to the size of its frames.
 #[derive(Debug)]
 pub(super) struct Portion {
-    /// Bytes of the read that is being decoded, and its frames so far.
+    /// The size in bytes of the read being decoded, and the number of frames decoded from it so
+    /// far.
     read: usize,
     frames: usize,
-    /// Bytes that a frame takes.
+    /// The estimated size of the connection's frames, in bytes.
     frame_len: usize,
 }
 
@@ -29,7 +32,8 @@ impl Default for Portion {
 }
 
 impl Portion {
-    /// Bytes to read before other connections get their turn. `fair`: several connections publish.
+    /// Returns the number of bytes to read before other connections are served. `fair` means that
+    /// several connections are publishing.
     pub(super) fn bytes(&self, fair: bool) -> usize {
         match fair {
             true => self
@@ -40,23 +44,23 @@ impl Portion {
         }
     }
 
-    /// So many bytes were read and are decoded next.
+    /// Starts decoding a read of `bytes` bytes.
     pub(super) fn begin(&mut self, bytes: usize) {
         (self.read, self.frames) = (bytes, 0);
     }
 
-    /// Bytes of the read that is being decoded.
+    /// Returns the size in bytes of the read being decoded.
     pub(super) fn just_read(&self) -> usize {
         self.read
     }
 
-    /// A frame was decoded.
+    /// Counts one decoded frame.
     pub(super) fn frame(&mut self) {
         self.frames += 1;
     }
 
-    /// The whole read is decoded. A short read does not update the frame size: it may be an ACK between large messages,
-    /// or the end of one.
+    /// Finishes decoding a read, and updates the frame size estimate. A short read is ignored,
+    /// because it may be an ACK between large messages or the end of a large message.
     pub(super) fn end(&mut self) {
         let read = std::mem::take(&mut self.read);
         if read >= LEAST / 2

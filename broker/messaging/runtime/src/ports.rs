@@ -1,4 +1,5 @@
-//! The ports the broker listens on: bound before the log is read, open when all is ready.
+//! The broker's listening ports. They are bound before the logs are recovered, and start listening
+//! once the broker is ready.
 
 use super::contract::CoreId;
 use super::error::StartError;
@@ -20,7 +21,7 @@ const WEB_TLS: Setting = ("webServicePortTls", "--web-port-tls");
 const CORE: Setting = ("corePorts", "--core-ports");
 const OTHER: Setting = ("bindAddresses", "--bind-addresses");
 
-/// Ports that are bound and not open yet.
+/// The ports that are bound but not yet listening.
 pub(super) struct Ports {
     ports: Vec<Port>,
     listeners: Listeners,
@@ -38,14 +39,14 @@ struct Port {
     purpose: Purpose,
 }
 
-/// Which clients a port is for.
+/// The clients that a port serves.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     /// Clients of the internal listener.
     Shared,
-    /// Clients of one core's topics.
+    /// Clients of the topics that this core owns.
     Core(CoreId),
-    /// Clients of another listener.
+    /// Clients of an advertised listener other than the internal one.
     Listener,
 }
 
@@ -148,7 +149,7 @@ impl Ports {
         ports.find(|port| port.scheme == scheme && port.purpose == Purpose::Shared)
     }
 
-    /// The addresses for lookups over the binary protocol, and for those over HTTP.
+    /// Returns the addresses that lookups report: one set for the binary protocol and one for HTTP.
     pub(super) fn lookups(
         &self,
         routing: &Arc<vela_engine::RoutingTable>,
@@ -178,7 +179,7 @@ impl Ports {
         (service, topology)
     }
 
-    /// Listens on all ports. Returns those of the binary protocol, and those of HTTP.
+    /// Starts listening on all ports. Returns the binary protocol listeners and the HTTP listeners.
     pub(super) fn open(
         self,
         handshakes: Option<&Handshakes>,
@@ -208,7 +209,7 @@ impl Ports {
         Ok((listeners, web))
     }
 
-    /// The URL of each scheme that is served, those without TLS first.
+    /// Returns the URL of each served scheme, separated by spaces, with the non-TLS URLs first.
     pub(super) fn addresses(&self) -> String {
         let urls = [PULSAR, HTTP, PULSAR_TLS, HTTPS]
             .into_iter()
@@ -225,7 +226,8 @@ impl Ports {
     }
 }
 
-/// The ports that have a setting of their own and are not off.
+/// Returns the enabled binary and web ports, with and without TLS. Fails if two have the same
+/// number.
 fn main_ports(settings: &Settings) -> Result<Vec<(u16, &'static str, Setting)>, StartError> {
     let mut ports: Vec<(u16, &str, Setting)> = Vec::new();
     for (port, scheme, second) in [
@@ -247,7 +249,7 @@ fn main_ports(settings: &Settings) -> Result<Vec<(u16, &'static str, Setting)>, 
     Ok(ports)
 }
 
-/// The listener of clients that name none.
+/// Returns the name of the internal listener, which serves clients that specify no listener.
 fn internal(settings: &Settings) -> &str {
     let first = settings.advertised_listeners.0.first();
     match &settings.internal_listener_name {

@@ -1,12 +1,13 @@
-//! How cores reach each other: one mailbox per core.
+//! Communication between cores, through one mailbox per core.
 //!
-//! A mailbox is a bounded queue of message batches, a bounded queue of accepted sockets, and one flag ([`Pending`])
-//! with one waker for both and for the core's storage threads. A core that is awake checks the flag before it sleeps;
-//! the waker serves one that sleeps.
+//! A mailbox has a bounded queue of message batches, a bounded queue of accepted sockets, and one
+//! flag ([`Pending`]) with one waker. Both queues and the core's storage threads share the flag. An
+//! awake core checks the flag before it sleeps, and the waker wakes a sleeping core.
 //!
-//! A batch that finds the queue full stays with its sender, merged with later mail, so order is kept. The sender reads
-//! none of its sockets until the batch is sent, and is woken when there is room. A socket that finds its queue full
-//! waits with the acceptor.
+//! If the queue is full, a batch stays with its sender and is merged with later messages, which
+//! preserves their order. The sender reads none of its sockets until the batch is sent, and is
+//! woken when the queue has capacity. If the socket queue is full, the acceptor keeps the socket
+//! and retries.
 
 use super::connection_limits::Ticket;
 use super::contract::CoreId;
@@ -20,25 +21,27 @@ use vela_limiter::Pending;
 use vela_security::tls::TlsSession;
 use vela_security::unauthenticated;
 
-/// Batches a mailbox holds.
+/// Capacity of a mailbox's queue of message batches.
 const BATCHES: usize = 256;
-/// Accepted sockets a mailbox holds.
+/// Capacity of a mailbox's queue of accepted sockets.
 const SOCKETS: usize = 1024;
 
-/// A socket that was accepted for a core.
+/// An accepted socket on its way to a core.
 #[derive(Debug)]
 pub(super) struct Accepted {
     pub(super) socket: Arc<TcpStream>,
     pub(super) peer: SocketAddr,
     pub(super) local: SocketAddr,
     pub(super) ticket: Ticket,
-    /// The socket's slot among the unauthenticated connections, where there is TLS or authentication.
+    /// The socket's slot among the unauthenticated connections. Set only if TLS or authentication
+    /// is enabled.
     pub(super) pending: Option<unauthenticated::Pending>,
-    /// Set by a completed handshake.
+    /// The TLS session, which is set once the handshake has completed.
     pub(super) tls: Option<Box<TlsSession>>,
 }
 
-/// The state of one core that other threads see. Each turn writes here, so no two mailboxes share a cache line.
+/// The queues and status of one core that other threads can access. Every loop iteration writes
+/// here, so mailboxes are aligned to avoid false sharing.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Mailbox<M> {
@@ -48,27 +51,27 @@ struct Mailbox<M> {
     sockets_in: Receiver<Accepted>,
     pending: Pending,
     waker: OnceLock<Waker>,
-    /// A sender found the queue full, and must be woken when there is room.
+    /// Whether a sender found the queue full and must be woken when it has capacity.
     starved: AtomicBool,
-    /// Sockets given to this core and not closed yet.
+    /// The number of sockets assigned to this core that are not closed yet.
     connections: AtomicU64,
-    /// Turns of the core's loop.
+    /// The number of event loop iterations (turns) that the core has run.
     turns: AtomicU64,
-    /// The time that its turns have taken, in microseconds.
+    /// The total duration of the core's loop iterations, in microseconds.
     worked_us: AtomicU64,
-    /// The core sleeps until something happens or is due.
+    /// Whether the core is sleeping until an event or deadline.
     asleep: AtomicBool,
-    /// The core's thread, as the kernel numbers it; 0 before it runs.
+    /// The kernel thread id of the core, or 0 before the core starts.
     thread: AtomicI32,
-    /// Stalls that the watchdog has found.
+    /// The number of stalls that the watchdog has detected.
     stalls: AtomicU64,
-    /// The core is stalled now.
+    /// Whether the core is currently stalled.
     stalled: AtomicBool,
-    /// The core has nothing left to do (at shutdown).
+    /// Whether the core has finished its work during shutdown.
     quiet: AtomicBool,
 }
 
-/// All mailboxes. Shared by the cores, the acceptor and the storage threads.
+/// The mailboxes of all cores, shared by the cores, the acceptor and the storage threads.
 #[derive(Debug)]
 pub(super) struct Post<M> {
     mailboxes: Vec<Mailbox<M>>,
@@ -119,18 +122,20 @@ impl<M: Send + 'static> Post<M> {
         mailbox
     }
 
-    /// Signals work for `core`, and wakes it unless it is awake or was already signalled.
+    /// Signals pending work for `core`, and wakes the core unless it is awake or was already
+    /// signaled.
     pub(super) fn wake(&self, core: CoreId) {
         if let Some(mailbox) = self.mailbox(core)
             && mailbox.pending.raise()
-            // Without a waker the core has not started, and its first turn checks the mailbox.
+            // A core without a waker has not started yet, and checks its mailbox in its first loop
+            // iteration.
             && let Some(waker) = mailbox.waker.get()
         {
             waker.wake_by_ref();
         }
     }
 
-    /// A function for each core that wakes it.
+    /// Returns one wake callback per core.
     pub(super) fn wakers(self: &Arc<Self>) -> Vec<vela_log::wal::Wake> {
         let waker = |core| {
             let post = Arc::clone(self);
@@ -139,13 +144,13 @@ impl<M: Send + 'static> Post<M> {
         (0..self.cores()).map(waker).collect()
     }
 
-    /// The kernel's number of the thread of `core`; 0 before it runs.
+    /// Returns the kernel thread id of `core`, or 0 before the core starts.
     pub(super) fn thread(&self, core: CoreId) -> i32 {
         self.mailbox(core)
             .map_or(0, |mailbox| mailbox.thread.load(Ordering::Relaxed))
     }
 
-    /// Sets the waker of `core`. Called once, by the core, before its first turn.
+    /// Sets the waker of `core`. Called once by that core, before its first loop iteration.
     pub(super) fn set_waker(&self, core: CoreId, waker: &Waker) {
         if let Some(mailbox) = self.mailbox(core) {
             mailbox.waker.get_or_init(|| waker.clone());
@@ -154,13 +159,15 @@ impl<M: Send + 'static> Post<M> {
         }
     }
 
-    /// Gives `batch` to `to`, or gives it back if there is no room.
+    /// Sends a batch of messages to core `to`.
     ///
     /// # Errors
-    /// The batch, when the mailbox is full: keep it, and try again at the next turn.
+    /// Returns the batch if the mailbox is full. The caller should keep it and retry in the next
+    /// loop iteration.
     pub(super) fn send(&self, from: CoreId, to: CoreId, batch: Vec<M>) -> Result<(), Vec<M>> {
         let Some(mailbox) = self.mailbox(to) else {
-            // The batch is dropped: if it were returned, it would block all mail of `from`.
+            // The target core does not exist. Drop the batch, because returning it would block all
+            // messages from `from`.
             return Ok(());
         };
         match mailbox.mail.try_send((from, batch)) {
@@ -175,7 +182,7 @@ impl<M: Send + 'static> Post<M> {
         }
     }
 
-    /// Gives a socket to `to`, or gives it back if too many wait there.
+    /// Sends an accepted socket to core `to`. Returns the socket if that core's queue is full.
     #[allow(clippy::result_large_err, reason = "once per connection")]
     pub(super) fn send_socket(&self, to: CoreId, accepted: Accepted) -> Result<(), Accepted> {
         let Some(mailbox) = self.mailbox(to) else {
@@ -194,7 +201,7 @@ impl<M: Send + 'static> Post<M> {
         }
     }
 
-    /// The core with the fewest connections.
+    /// Returns the core with the fewest connections.
     pub(super) fn least_loaded(&self) -> CoreId {
         (0..self.cores())
             .min_by_key(|core| self.connections(*core))
@@ -220,25 +227,27 @@ impl<M: Send + 'static> Post<M> {
         self.connection_closed(from);
     }
 
-    /// Called by `core` at the end of a turn that took `us` microseconds.
+    /// Adds `us` microseconds to the working time of `core`. Called by that core at the end of each
+    /// loop iteration.
     pub(super) fn worked(&self, core: CoreId, us: u64) {
         if let Some(mailbox) = self.mailbox(core) {
-            // Written by this core alone.
+            // Only this core writes the counter, so no atomic add is needed.
             let worked_us = mailbox.worked_us.load(Ordering::Relaxed) + us;
             mailbox.worked_us.store(worked_us, Ordering::Relaxed);
         }
     }
 
-    /// The time that the turns of `core` have taken since the start, in microseconds.
+    /// Returns the total working time of `core` since startup, in microseconds.
     pub(super) fn worked_us(&self, core: CoreId) -> u64 {
         self.mailbox(core)
             .map_or(0, |mailbox| mailbox.worked_us.load(Ordering::Relaxed))
     }
 
-    /// Called by `core` at the start of each turn, before it takes anything.
+    /// Marks `core` as awake. Called by that core at the start of each loop iteration, before it
+    /// takes any input.
     pub(super) fn begin(&self, core: CoreId) {
         if let Some(mailbox) = self.mailbox(core) {
-            // Written by this core alone.
+            // Only this core writes the counter, so no atomic add is needed.
             let turns = mailbox.turns.load(Ordering::Relaxed) + 1;
             mailbox.turns.store(turns, Ordering::Relaxed);
             mailbox.asleep.store(false, Ordering::Relaxed);
@@ -246,7 +255,8 @@ impl<M: Send + 'static> Post<M> {
         }
     }
 
-    /// Called by `core` before it sleeps. False if work has been signalled already.
+    /// Marks `core` as sleeping. Returns false if work has already been signaled, in which case the
+    /// core must not sleep.
     pub(super) fn rest(&self, core: CoreId) -> bool {
         let Some(mailbox) = self.mailbox(core) else {
             return false;
@@ -256,30 +266,31 @@ impl<M: Send + 'static> Post<M> {
         rests
     }
 
-    /// Whether `core` sleeps and has nothing that should have woken it.
+    /// Returns whether `core` is sleeping with no pending signal that should have woken it.
     pub(super) fn is_resting(&self, core: CoreId) -> bool {
         self.mailbox(core).is_some_and(|mailbox| {
             mailbox.asleep.load(Ordering::Relaxed) && !mailbox.pending.is_raised()
         })
     }
 
-    /// Batches that wait for `core`.
+    /// Returns the number of message batches queued for `core`.
     pub(super) fn depth(&self, core: CoreId) -> u64 {
         self.mailbox(core)
             .map_or(0, |mailbox| mailbox.mail_in.len() as u64)
     }
 
-    /// The next batch for `core`.
+    /// Takes the next message batch for `core`, together with the sending core.
     pub(super) fn take(&self, core: CoreId) -> Option<(CoreId, Vec<M>)> {
         self.mailbox(core)?.mail_in.try_recv().ok()
     }
 
-    /// The next socket for `core`.
+    /// Takes the next accepted socket for `core`.
     pub(super) fn take_socket(&self, core: CoreId) -> Option<Accepted> {
         self.mailbox(core)?.sockets_in.try_recv().ok()
     }
 
-    /// Called by `core` after it has taken mail: wakes the senders that found its mailbox full.
+    /// Wakes the senders that found the mailbox of `core` full. Called by that core after it has
+    /// taken messages.
     pub(super) fn taken(&self, core: CoreId) {
         let Some(mailbox) = self.mailbox(core) else {
             return;
@@ -291,7 +302,7 @@ impl<M: Send + 'static> Post<M> {
         }
     }
 
-    /// Whether the mailbox of `core` holds anything.
+    /// Returns whether any message batch or socket is queued for `core`.
     pub(super) fn has_mail(&self, core: CoreId) -> bool {
         self.mailbox(core)
             .is_some_and(|mailbox| !mailbox.mail_in.is_empty() || !mailbox.sockets_in.is_empty())
@@ -314,7 +325,7 @@ impl<M: Send + 'static> Post<M> {
         }
     }
 
-    /// A stalled core has resumed.
+    /// Records that a stalled core has resumed.
     pub(super) fn resumed(&self, core: CoreId) {
         if let Some(mailbox) = self.mailbox(core) {
             mailbox.stalled.store(false, Ordering::Relaxed);
@@ -327,7 +338,7 @@ impl<M: Send + 'static> Post<M> {
             .is_some_and(|mailbox| mailbox.stalled.load(Ordering::Relaxed))
     }
 
-    /// Begins the stop, which every core notices in its next turn.
+    /// Begins the shutdown, which every core notices in its next loop iteration.
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Release);
         (0..self.cores()).for_each(|core| self.wake(core));
@@ -349,7 +360,7 @@ impl<M: Send + 'static> Post<M> {
         }
     }
 
-    /// Whether no core has anything left to do and no mailbox holds anything.
+    /// Returns whether all cores have finished their work and all mailboxes are empty.
     pub(super) fn all_quiet(&self) -> bool {
         self.mailboxes.iter().all(|mailbox| {
             mailbox.quiet.load(Ordering::Acquire)

@@ -1,4 +1,4 @@
-//! What is checked before anything starts, so that a refusal names its cause.
+//! Checks that run before anything starts, so that a failed startup reports its actual cause.
 
 use super::error::StartError;
 use super::reactor::{Kind, Reactor};
@@ -6,14 +6,15 @@ use rustix::io::Errno;
 use vela_config::Uring;
 use vela_system::capacity;
 
-/// One entry for each core to run: the CPU that it is pinned to, if any. If `asked` is 0 there is one core for each CPU
-/// that the affinity mask and the control group's quota allow.
+/// Returns one entry per core to run, with the CPU that the core is pinned to, if any. If `asked`
+/// is 0, there is one core per CPU that the affinity mask and the cgroup's quota allow.
 ///
-/// Cores are pinned only if they use all allowed CPUs. Fewer cores are scheduled by the kernel, which knows which CPUs
-/// are idle: several brokers on one machine would otherwise all run on its first CPUs.
+/// Cores are pinned only if they use all allowed CPUs. Fewer cores are left to the kernel's
+/// scheduler, which knows which CPUs are idle. Otherwise several brokers on one machine would all
+/// run on its first CPUs.
 ///
 /// # Errors
-/// [`StartError::Cores`] if there are not that many CPUs.
+/// Returns [`StartError::Cores`] if there are not enough CPUs.
 pub fn cpus(asked: u16) -> Result<Vec<Option<usize>>, StartError> {
     let set = rustix::thread::sched_getaffinity(None).map_err(|error| StartError::System {
         what: "cannot read the process's CPU affinity",
@@ -23,7 +24,7 @@ pub fn cpus(asked: u16) -> Result<Vec<Option<usize>>, StartError> {
     assign(asked, allowed.collect(), capacity::processors())
 }
 
-/// [`cpus`] by the settings.
+/// Calls [`cpus`] with the number of cores from the settings.
 pub(super) fn cpus_of(settings: &vela_config::Settings) -> Result<Vec<Option<usize>>, StartError> {
     match settings.cores {
         cores @ 1.. if settings.fault_extra_cores => Ok(vec![None; cores.into()]),
@@ -52,10 +53,12 @@ fn assign(
     Ok(allowed.into_iter().map(Some).collect())
 }
 
-/// The kind of reactor that the cores use. Logs one warning if io_uring is wanted but not available.
+/// Selects the reactor implementation for the cores. Logs one warning if io_uring is preferred but
+/// unavailable.
 ///
 /// # Errors
-/// [`StartError::Uring`] with the likely reason and its remedy, if the broker is not to run without.
+/// Returns [`StartError::Uring`], with the likely cause and a fix, if io_uring is required but
+/// unavailable.
 pub(super) fn reactor(wanted: Uring) -> Result<Kind, StartError> {
     if wanted == Uring::Off {
         return Ok(Kind::Epoll);
@@ -73,7 +76,7 @@ pub(super) fn reactor(wanted: Uring) -> Result<Kind, StartError> {
     Ok(Kind::Epoll)
 }
 
-/// Checks the settings that name Java classes.
+/// Checks the settings that name Pulsar's Java plugin classes.
 pub(super) fn settings(settings: &vela_config::Settings) -> Result<(), StartError> {
     vela_config::Interceptors::warn_of_unknown(settings);
     for name in settings
@@ -87,7 +90,8 @@ pub(super) fn settings(settings: &vela_config::Settings) -> Result<(), StartErro
     authorization(settings)
 }
 
-/// Refuses settings under which roles would get other rights than their operator expects.
+/// Rejects authorization settings under which roles would get different permissions than the
+/// operator expects.
 fn authorization(settings: &vela_config::Settings) -> Result<(), StartError> {
     const PROVIDER: &str = "org.apache.pulsar.broker.authorization.PulsarAuthorizationProvider";
     if !settings.authorization_enabled {
@@ -186,7 +190,7 @@ mod tests {
     fn cores_are_pinned_only_where_each_has_a_cpu_of_its_own() {
         assert_eq!(assign(0, vec![3, 7], None).unwrap(), [Some(3), Some(7)]);
         assert_eq!(assign(1, vec![3], Some(1)).unwrap(), [Some(3)]);
-        // Two brokers on one machine must not both take its first CPUs.
+        // Two brokers on one machine must not both be pinned to the machine's first CPUs.
         assert_eq!(assign(1, vec![3, 7], None).unwrap(), [None]);
         assert_eq!(assign(0, vec![0, 1, 2, 3], Some(2)).unwrap(), [None, None]);
     }

@@ -1,46 +1,51 @@
-//! The queues of connections that wait for something to be done on their core.
+//! A core's work queues of connections that are waiting to be read, flushed or closed.
 
 use super::contract::ConnId;
 use super::reactor::Token;
 use std::collections::VecDeque;
 
-/// Time that a turn spends at a stretch on mail, on reading connections, on resuming them, or on sending, in
-/// microseconds. What is left keeps its place.
+/// Maximum time in microseconds that one event loop iteration spends on one kind of work:
+/// cross-core messages, reading, resuming connections, or sending. The remaining work stays queued
+/// in order.
 pub(super) const STRETCH_US: u64 = 1500;
 
-/// A queue may name a connection that has been closed since, or whose state has changed: that entry is skipped. The
-/// number of connections bounds every queue.
+/// A core's work queues. An entry is skipped if its connection has since been closed or changed
+/// state. Each queue is bounded by the number of connections.
 #[derive(Debug, Default)]
 pub(super) struct Queues {
-    /// To be read in the next turn.
+    /// The connections to read in the next loop iteration.
     pub(super) due: Vec<usize>,
-    /// Due connections that have not authenticated, which are read a few at a time.
+    /// Readable connections that have not authenticated. Only a few are read per loop iteration.
     pub(super) due_unauthenticated: VecDeque<Token>,
-    /// Due connections in the middle of a large frame, which are read a few at a time.
+    /// Readable connections in the middle of a large frame. Only a few are read per loop iteration.
     pub(super) due_bulk: VecDeque<Token>,
-    /// Connections that send much, which are read in turn while the engine's window has room.
+    /// High-volume publishers (floods), which are read round-robin while the engine's publish
+    /// window has capacity.
     pub(super) floods: VecDeque<Token>,
-    /// To be read at the tick.
+    /// The connections to read at the next tick, which batches small reads.
     pub(super) ticked: Vec<usize>,
-    /// To be read when the core's outbox is empty.
+    /// The connections to read once the core's outbox of cross-core messages is empty.
     pub(super) mail_blocked: Vec<usize>,
-    /// The engine wants their frames again.
+    /// The connections whose frames the engine accepts again.
     pub(super) resumed: VecDeque<Token>,
-    /// Output is to be sent in the next turn.
+    /// The connections whose output is to be sent in the next loop iteration.
     pub(super) unflushed: Vec<ConnId>,
-    /// To be dropped a few at a time: the peer has disconnected, or a frame has stalled.
+    /// The connections to drop, a few at a time, because the peer has disconnected or a frame has
+    /// stalled.
     pub(super) closing: VecDeque<Token>,
-    /// Closed by the broker, each with the time at which it is dropped, in milliseconds.
+    /// The connections that the broker has closed, each with the time in milliseconds at which it
+    /// is dropped.
     pub(super) lingering: VecDeque<(u64, Token)>,
 }
 
 impl Queues {
-    /// Whether work waits that may take up the time that a turn allows for it.
+    /// Returns whether slow work is queued (reading large frames or dropping connections) that may
+    /// use up its whole time budget.
     pub(super) fn has_long_steps(&self) -> bool {
         !self.due_bulk.is_empty() || !self.closing.is_empty()
     }
 
-    /// Whether the next turn has work without any further event.
+    /// Returns whether the next loop iteration has work even without a new event.
     pub(super) fn has_work(&self) -> bool {
         self.has_long_steps()
             || !self.due.is_empty()

@@ -1,4 +1,4 @@
-//! System calls that the safe interfaces do not offer.
+//! Wrappers for system calls that have no safe interface.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -11,8 +11,9 @@ pub(super) fn on_executor(file: std::fs::File) -> glommio::io::BufferedFile {
     unsafe { glommio::io::BufferedFile::from_raw_fd(file.into_raw_fd()) }
 }
 
-/// Sets how many bytes must have arrived before the socket counts as readable (`SO_RCVLOWAT`); the end of the stream
-/// always counts. A read still takes whatever is there. False if the option could not be set.
+/// Sets the number of bytes that must arrive before the socket counts as readable (`SO_RCVLOWAT`).
+/// End of stream always counts as readable, and a read still returns any available bytes. Returns
+/// false if the option could not be set.
 pub(super) fn set_low_water(stream: &TcpStream, bytes: usize) -> bool {
     let bytes = libc::c_int::try_from(bytes).unwrap_or(libc::c_int::MAX);
     // SAFETY: the descriptor is open while the stream is borrowed; the kernel reads one int, which outlives the call.
@@ -28,7 +29,8 @@ pub(super) fn set_low_water(stream: &TcpStream, bytes: usize) -> bool {
     answer == 0
 }
 
-/// Takes `len` bytes, which are there, out of the socket without copying them. False: the socket has failed.
+/// Discards `len` already received bytes from the socket without copying them. Returns false if the
+/// socket has failed.
 pub(super) fn discard(stream: &TcpStream, len: usize) -> bool {
     let flags = libc::MSG_DONTWAIT | libc::MSG_TRUNC;
     // SAFETY: with MSG_TRUNC a TCP socket writes to no memory, see tcp(7).
@@ -36,8 +38,8 @@ pub(super) fn discard(stream: &TcpStream, len: usize) -> bool {
     usize::try_from(taken) == Ok(len)
 }
 
-/// Asks the scheduler for time slices of so many nanoseconds for the calling thread, whose policy and share stay as
-/// they are. Linux before 6.12 ignores it.
+/// Requests a scheduler time slice of `nanoseconds` for the calling thread, keeping its policy and
+/// nice value. Linux before 6.12 ignores the request.
 pub(super) fn set_time_slice(nanoseconds: u64) -> io::Result<()> {
     let attributes = libc::sched_attr {
         size: size_of::<libc::sched_attr>() as u32,

@@ -1,7 +1,8 @@
-//! How much a background thread has its disk read at once.
+//! Limits the bytes of disk reads that a background thread has in flight.
 //!
-//! A receipt waits behind the reads that the disk has taken. Two short pieces keep a local disk busy. A volume across a
-//! network needs more, and shows that by the time of its quickest read. While nobody publishes, reads have the whole disk.
+//! Log writes, and so send receipts, queue behind the reads that the disk has accepted. Two short
+//! requests keep a local disk busy. A network volume needs more, which is detected from its lowest
+//! read latency. While no messages are published, reads may use the whole disk.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -10,21 +11,21 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-/// The longest request, bytes.
+/// Maximum size of one read request, in bytes.
 pub(super) const PIECE: usize = 256 << 10;
-/// A shorter one counts as so many bytes.
+/// A shorter read request counts as this many bytes against the window.
 const REQUEST_MIN: usize = 32 << 10;
-/// The largest window, bytes.
+/// Maximum size of the read window, in bytes.
 const WINDOW_MAX: usize = 4 << 20;
-/// The window has room for this speed.
+/// The read throughput in bytes per microsecond that the window is sized for.
 const BYTES_PER_US: usize = 1000;
-/// The window stays narrow for so long after a publish.
+/// How long the read window stays small after a publish.
 const QUIET: Duration = Duration::from_secs(1);
 
-/// The longest rest after a read, so that one stall of the disk is not doubled.
+/// Maximum pause after a read, so that a single disk stall is not doubled by an equally long pause.
 const REST_MAX: Duration = Duration::from_millis(10);
 
-/// The messages that all cores have taken.
+/// The number of messages that have been published on all cores.
 #[derive(Clone, Default)]
 pub(super) struct PublishCount(Arc<AtomicU64>);
 
@@ -36,13 +37,15 @@ impl PublishCount {
     }
 }
 
-/// See the module.
+/// Limits the bytes of disk reads that a background thread has in flight, to protect the latency of
+/// log writes.
 pub(super) struct ReadWindow {
-    /// [`WINDOW_MAX`] of them stand for the window. glommio's semaphore would let short reads pass a long one for ever.
+    /// [`WINDOW_MAX`] permits represent the whole window. glommio's semaphore is not used because
+    /// short reads could starve a long read.
     permits: Semaphore,
     quickest: Cell<Option<Duration>>,
     published: PublishCount,
-    /// That count, and since when it is known. `None` while it is 0.
+    /// The last seen publish count, and when it was first seen. `None` while the count is 0.
     seen: Cell<Option<(u64, Instant)>>,
 }
 
@@ -74,13 +77,15 @@ impl ReadWindow {
         (latency_us * BYTES_PER_US).clamp(2 * PIECE, WINDOW_MAX)
     }
 
-    /// A backlog that saturates the disk delays receipts however narrow the window is. So beside publishes, a long read
-    /// keeps its place for as long again.
+    /// Returns how long a read keeps its permits after completing. Backlog reads that saturate the
+    /// disk delay receipts however small the window is. So while messages are published, a long
+    /// read pauses for as long as it took.
     fn rest(&self, bytes: usize, took: Duration, now: Instant) -> Option<Duration> {
         (bytes >= 2 * REQUEST_MIN && self.bytes(now) < WINDOW_MAX).then_some(took.min(REST_MAX))
     }
 
-    /// Makes a read of at most a [`PIECE`] when its turn has come. Jobs have a rate of their own, and need no rest.
+    /// Runs a read of at most [`PIECE`] bytes once the window has capacity. Only reads for
+    /// consumers pause afterwards, because jobs have their own rate limit.
     pub(super) async fn run<T>(
         &self,
         bytes: usize,

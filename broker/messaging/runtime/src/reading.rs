@@ -1,4 +1,5 @@
-//! Reading: which connections are read in a turn, and what makes the core read each of them next.
+//! Socket reads: decides which connections are read in each event loop iteration (turn), and what
+//! triggers each connection's next read.
 
 use super::conn::{Fed, Read, Reading, State};
 use super::contract::{ConnId, CoreEngine, Now, Storage};
@@ -7,19 +8,21 @@ use super::memory::Source;
 use super::queues::STRETCH_US;
 use super::reactor::{Calls, Operation, Outcome, Ready, SLOT, Token};
 
-/// Reads from this many bytes on are not left to the tick.
+/// A connection whose reads reach this many bytes is read immediately instead of waiting for the
+/// next tick.
 const SMALL: usize = SLOT;
-/// What is read of a connection at once, however many publish.
+/// The minimum size in bytes of one read, however many connections are publishing.
 const SHARE_MIN: usize = 2048;
-/// Unauthenticated connections that one turn reads. The others stay queued for the next turns.
+/// Maximum number of unauthenticated connections read per loop iteration. The rest stay queued.
 const UNAUTHENTICATED_PER_TURN: usize = 4;
-/// A larger frame is read in parts, after all other connections. Smaller frames are finished in the order in which they
-/// arrive, so that few are unfinished at a time.
+/// Frames larger than this many bytes are read in parts, after all other connections. Smaller
+/// frames are completed in arrival order, so that few are incomplete at a time.
 const BULK: usize = 128 * 1024;
-/// Time that one turn spends on reading such frames, in microseconds. The others stay queued for the next turns.
+/// Maximum time per loop iteration for reading frames larger than `BULK`, in microseconds. The
+/// remaining connections stay queued.
 const BULK_PER_TURN_US: u64 = 100;
 
-/// What a turn has read.
+/// The frames and bytes read in one event loop iteration.
 #[derive(Debug, Default)]
 pub(super) struct ReadCounts {
     pub(super) frames: usize,
@@ -41,7 +44,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             };
             let key = token.key as usize;
             let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.token == token) else {
-                // The connection has ended since it was armed.
+                // The connection has been closed since its socket was armed.
                 continue;
             };
             match (ready, conn.state) {
@@ -62,7 +65,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.ready = found;
     }
 
-    /// Makes the connections that wait for the tick due.
+    /// Queues the connections that were waiting for the tick for reading.
     pub(super) fn take_ticked(&mut self) {
         for key in self.queues.ticked.drain(..) {
             if let Some(conn) = self.conns.get_mut(key)
@@ -74,7 +77,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reports the core's slowest recent write, and takes over the tick that the writes of all cores call for.
+    /// Reports the core's slowest recent disk write, and adopts the tick interval that is derived
+    /// from the writes of all cores.
     pub(super) fn follow_spacing(&mut self, slowest_us: Option<u64>, now_us: u64) {
         let (before_us, tick_us) = {
             let Some(Ok(mut spacing)) = self.spacing.as_ref().map(|shared| shared.lock()) else {
@@ -95,7 +99,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Queues a held connection for the next turn, because its hold may have ended.
+    /// Queues a paused (held) connection for the next loop iteration, because the reason for its
+    /// pause may have ended.
     pub(super) fn wake(&mut self, key: usize) {
         if let Some(conn) = self.conns.get_mut(key)
             && conn.reading == Reading::Held
@@ -105,7 +110,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Queues the connections whose frames are wanted again, and feeds the first in the queue. False if there are none.
+    /// Queues the connections whose frames the engine accepts again, and passes their frames to the
+    /// engine within the time budget. Returns false if no connection is queued.
     pub(super) fn resume(&mut self, ids: &mut Vec<ConnId>, now: Now) -> bool {
         for id in ids.drain(..) {
             if let Some(conn) = self.key_of(id).and_then(|key| self.conns.get_mut(key))
@@ -123,7 +129,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if let Some(conn) = self.conns.get_mut(key)
                 && (conn.token, conn.state) == (token, State::Open)
             {
-                // A rate that is lifted releases the frames of all its connections at once.
+                // Lifting a rate limit releases the frames of all its connections at once, so large
+                // backlogs must wait for the publish window.
                 let paced = conn.inbound.paced_bytes();
                 match paced > 0 && self.flood_size().is_some_and(|least| paced >= least) {
                     true => self.queue_flood(token, now),
@@ -146,7 +153,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads the connections that are due, but for those in the middle of a large frame.
+    /// Reads the connections that are due, except those in the middle of a large frame.
     pub(super) fn read_due(&mut self, now: Now) {
         if !self.queues.due_unauthenticated.is_empty() {
             self.read_unauthenticated(now);
@@ -156,7 +163,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads connections with small reads in batches, and each of the others by itself. Large frames are queued.
+    /// Reads the due authenticated connections: those with small reads in batches, and the others
+    /// individually. Connections in the middle of a large frame are queued for later.
     fn read_others(&mut self, now: Now) {
         let fair = self.engine.serves_in_small_parts();
         let mut calls = std::mem::take(&mut self.calls);
@@ -182,7 +190,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 self.queues.due_bulk.push_back(conn.token);
                 continue;
             }
-            // Held until the read says otherwise, because `source` may wake the connection at once.
+            // Mark the connection as paused until the read decides otherwise, because `source` may
+            // wake it immediately.
             conn.reading = Reading::Held;
             let is_alone = conn.large_reads || conn.tls.is_some();
             if has_window && self.queue_if_flooding(key, now) {
@@ -205,7 +214,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
         self.read_batch(&mut calls, now);
         self.calls = calls;
-        // Keeps the allocation. Connections that became due meanwhile are read after those that are left.
+        // Reuse the allocation. Connections that became due in the meantime are queued after the
+        // remaining ones.
         due.drain(..served);
         due.append(&mut self.queues.due);
         self.queues.due = due;
@@ -221,7 +231,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads a few portions of large frames, so that other connections never wait for all of them.
+    /// Reads a few portions of large frames, so that other connections never wait for all large
+    /// frames.
     pub(super) fn read_bulk(&mut self, now: Now) {
         if self.queues.due_bulk.is_empty() {
             return;
@@ -236,7 +247,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads a connection whose turn has come, unless it has ended meanwhile.
+    /// Reads a connection that was taken from a queue, unless it has been closed in the meantime.
     fn read_queued(&mut self, token: Token, fair: bool, now: Now) {
         let key = token.key as usize;
         if let Some(conn) = self.conns.get_mut(key)
@@ -249,13 +260,16 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// The bytes from which a connection has to wait, if the window is full or others wait for it.
+    /// Returns the number of pending bytes from which a connection counts as high-volume (a flood)
+    /// and must wait. Returns `None` unless the publish window is full or other connections are
+    /// waiting for it.
     fn flood_size(&self) -> Option<usize> {
         let window = self.engine.window()?;
         (window.is_full || !self.queues.floods.is_empty()).then_some(window.burst)
     }
 
-    /// True if a connection has to wait for the window. Its bytes stay in the socket.
+    /// Queues a high-volume connection (flood) to wait for the publish window, leaving its bytes in
+    /// the socket. Returns whether it was queued.
     fn queue_if_flooding(&mut self, key: usize, now: Now) -> bool {
         let (Some(least), Some(conn)) = (self.flood_size(), self.conns.get_mut(key)) else {
             return false;
@@ -273,7 +287,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
     fn queue_flood(&mut self, token: Token, now: Now) {
         let floods = &mut self.queues.floods;
         floods.push_back(token);
-        // In an outage clients come and go, and nothing else takes them out.
+        // Prune closed connections. During an outage, clients keep reconnecting and nothing else
+        // removes their entries.
         if floods.len() > 4 * self.conns.len() {
             let token_at = |key| self.conns.get(key as usize).map(|conn| conn.token);
             floods.retain(|token| token_at(token.key) == Some(*token));
@@ -285,7 +300,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         !self.queues.floods.is_empty() && !self.engine.window().is_some_and(|it| it.is_full)
     }
 
-    /// Serves the first few connections that wait for the window.
+    /// Reads the first few high-volume connections (floods) that are waiting for the publish
+    /// window.
     pub(super) fn read_floods(&mut self, now: Now) {
         let mut until_us = None;
         while self.may_read_floods()
@@ -309,7 +325,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Adds a read to the batch. It only peeks if the next tick is likely to come by and discard the bytes.
+    /// Adds a read to the batch. The read only peeks if the next tick will probably read this
+    /// connection and discard the peeked bytes.
     fn add_read(&mut self, calls: &mut Calls, key: usize, len: usize, now: Now) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
@@ -333,7 +350,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.reactor.carry_out(calls);
         for done in calls.outcomes() {
             match done.operation {
-                // The read after this discard has returned some bytes a second time.
+                // The discard failed, so the following read has returned some bytes twice. Drop the
+                // connection.
                 Operation::Discard if done.result != Ok(done.asked) => {
                     self.drop_conn(done.key, now)
                 }
@@ -344,7 +362,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         calls.clear();
     }
 
-    /// Decodes the bytes of one read of a batch, and hands the frames to the engine.
+    /// Decodes the bytes of one batched read, and passes the frames to the engine.
     fn take_read(&mut self, done: Outcome<'_>, now: Now) {
         let (key, read) = (done.key, Read::of(done.result, done.asked));
         let Some(conn) = self.conns.get_mut(key) else {
@@ -378,12 +396,13 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.settle_reading(key, read, now);
     }
 
-    /// The most that is read of a connection at once. Frames beyond its share would only wait in its queue.
+    /// Returns the maximum bytes to read from a connection at once. Frames beyond the connection's
+    /// publish share would only wait in its queue.
     fn share(&self) -> usize {
         self.engine.publish_share().max(SHARE_MIN)
     }
 
-    /// Reads one connection, its portion at most.
+    /// Reads one connection without batching, up to its read quota.
     fn read_alone(&mut self, key: usize, fair: bool, now: Now) {
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {
             return;
@@ -407,8 +426,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads a connection once, hands its frames to the engine, and records their size and rate. `None` if the
-    /// connection is closed.
+    /// Reads a connection once, passes its frames to the engine, and records their size and rate.
+    /// Returns `None` if the connection is closed.
     pub(super) fn take_in(&mut self, key: usize, source: Source, now: Now) -> Option<Read> {
         let conn = self.conns.get_mut(key)?;
         let read = conn.read(&mut self.cumulation, &mut self.tls_scratch, source);
@@ -426,7 +445,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.conns.contains(key).then_some(read)
     }
 
-    /// Decides after a read what will make the core read the connection again.
+    /// Decides, after a read, which event will trigger the connection's next read.
     fn settle_reading(&mut self, key: usize, read: Read, now: Now) {
         if read == Read::End {
             return self.drop_conn(key, now);
@@ -456,7 +475,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Hands a connection's frames to the engine.
+    /// Passes a connection's decoded frames to the engine.
     pub(super) fn feed(&mut self, key: usize, now: Now) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;

@@ -1,4 +1,4 @@
-//! The broker as geo-replication sees it.
+//! Implements the broker interface that the geo-replication thread uses.
 
 use super::clock::Clock;
 use super::metadata::error_text;
@@ -19,7 +19,7 @@ use vela_log_io::meta::{MetaReply, MetaRequest};
 use vela_metadata::Table;
 use vela_replication_io::{Done, Host, Replication};
 
-/// Starts geo-replication. It reaches the cores as the HTTP server does.
+/// Starts geo-replication, which accesses the cores in the same way as the HTTP server.
 pub(super) fn start(broker: Arc<Web>, clusters_changed: Arc<Notify>) -> Replication {
     Replication::start(ReplicationHost {
         broker,
@@ -33,7 +33,7 @@ struct ReplicationHost {
     broker: Arc<Web>,
     clusters_changed: Arc<Notify>,
     clock: Clock,
-    /// Those of the process.
+    /// The CPU affinity mask of the process.
     cpus: rustix::io::Result<CpuSet>,
 }
 
@@ -58,7 +58,7 @@ impl Host for ReplicationHost {
         if let Err(error) = self.cpus.and_then(|cpus| sched_setaffinity(None, &cpus)) {
             tracing::warn!("geo-replication stays on the CPU of a core: {error}");
         }
-        // 0 is the kernel's default.
+        // A time slice of 0 restores the kernel's default.
         if let Err(error) = super::raw::set_time_slice(0) {
             tracing::debug!("geo-replication keeps the time slice of a core: {error}");
         }

@@ -1,4 +1,4 @@
-//! Shows the watchdog which reads, writes and jobs of one shard are under way.
+//! Reports one shard's in-flight reads, writes and jobs to the stall watchdog.
 
 use std::sync::Arc;
 use vela_log::sorted::{Done, Job, Target, Work};
@@ -6,7 +6,7 @@ use vela_log::wal::{Space, WalEvent};
 use vela_log::{Position, TopicId};
 use vela_system::stalls::{Activity, STALLS, Subject};
 
-/// What a request to the log and its answer have in common.
+/// The key that matches a log request with its completion.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Request {
     Block(u64),
@@ -20,10 +20,11 @@ pub(super) enum Request {
 
 pub(super) struct ShardStalls {
     shard: u32,
-    /// The unanswered requests, oldest first. The shard bounds their number.
+    /// The in-flight requests, oldest first. The shard limits their number.
     requests: Vec<(Request, Activity)>,
     writing: Activity,
-    /// The log has reported why it does not write, such as a full disk.
+    /// Whether the log has reported a reason for not writing, such as a full disk. That does not
+    /// count as a stall.
     is_excused: bool,
 }
 
@@ -37,7 +38,7 @@ impl ShardStalls {
         }
     }
 
-    /// Notes the oldest block that is not committed.
+    /// Records the oldest uncommitted block, whose progress the watchdog monitors.
     pub(super) fn writing(&self, oldest: Option<u64>) {
         let oldest = oldest.filter(|_| !self.is_excused);
         self.writing.set(oldest.map_or(0, |seq| seq + 1));
@@ -70,7 +71,8 @@ impl ShardStalls {
                     Job::Sort(_) => Request::Sort,
                     Job::Merge(_) | Job::Count(_) | Job::Catalog(_) => Request::Merge,
                 };
-                // The count stays 0 while the job waits for those of other shards.
+                // The step count stays 0, meaning idle, while the job is queued behind jobs of
+                // other shards.
                 limits.steps = Arc::default();
                 let activity =
                     STALLS.watch_counter(self.subject(request), Arc::clone(&limits.steps));

@@ -30,15 +30,15 @@ use vela_log_io::meta::{Meta, MetaError, RedbMeta};
 use vela_log_io::reshard::ledger_floor;
 use vela_metadata::Table;
 
-/// Bytes of a block beside its records' payloads.
+/// The space in bytes reserved in a block in addition to its records' payloads.
 const BLOCK_OVERHEAD: usize = 64 * 1024;
 /// Size at which a block is sealed, in bytes.
 const BLOCK_BYTES: usize = 1 << 20;
-/// Bytes of the index in memory of one shard, at most.
+/// Maximum size of one shard's in-memory index, in bytes.
 const INDEX_MAX: u64 = 16 << 20;
-/// Bytes of entries that a sort gathers, at most.
+/// Maximum bytes of entries that a sort buffers in memory.
 const SORT_MAX: u64 = 16 << 20;
-/// Shards that are opened at the same time, at least: opening mostly waits for the disk.
+/// Minimum number of shards that are opened in parallel, because opening mostly waits for the disk.
 const OPENERS_MIN: usize = 4;
 
 /// A shard after recovery.
@@ -50,8 +50,8 @@ pub(super) struct OpenShard {
     pub(super) state: ShardState,
 }
 
-/// Refuses a metadata store that is older than a log. To be called before any epoch is taken: each refused start would
-/// otherwise raise the store's epoch, until it passed for current.
+/// Rejects a metadata store that is older than a log. Must be called before any epoch is allocated.
+/// Otherwise each rejected startup would raise the store's epoch until the store appeared current.
 pub fn check_epoch(meta: &RedbMeta, data: &DataDir) -> Result<(), String> {
     let mut epochs = (0..data.shards()).filter_map(|shard| FileWal::last_epoch(data.path(), shard));
     match epochs.any(|epoch| epoch > meta.epoch()) {
@@ -62,9 +62,9 @@ pub fn check_epoch(meta: &RedbMeta, data: &DataDir) -> Result<(), String> {
     }
 }
 
-/// Opens and replays all shards. `used`: an earlier start had opened them.
+/// Opens and replays all shards. `used` means that an earlier startup has opened them.
 ///
-/// A shard that is damaged stays out of service, as long as another one can serve.
+/// A damaged shard stays out of service, provided that at least one other shard can serve.
 pub(super) fn open_shards(
     dynamic: &Dynamic,
     data: &DataDir,
@@ -125,7 +125,8 @@ pub(super) fn open_shards(
     }
     let mut wals = shards.iter().filter_map(|shard| shard.wal.as_ref().ok());
     wals.try_for_each(|wal| check_segment(settings, &config, wal))?;
-    // This is last, so that a refused start leaves a directory that the previous build still opens.
+    // Store the format last, so that a failed startup leaves a directory that the previous build
+    // can still open.
     data.store_format()?;
     (shards.iter_mut()).for_each(|shard| shard.log.set_format(data.format()));
     Ok(shards)
@@ -165,16 +166,17 @@ fn open_shard(
     config: ShardConfig,
     packing: Packing,
 ) -> Result<OpenShard, RecoverError> {
-    // A shard is never without its manifest once it was opened.
+    // A shard that has ever been opened always has a manifest, so a missing log means damage.
     if used && !FileWal::exists(data, number) {
         let what = "it holds no log, but did at an earlier start";
         return Err(damaged(data, number, what.to_owned()).into());
     }
     let (mut wal, mut recovery) = FileWal::open(data, number, epoch, options)?;
     let (mut state, blocks) = recover_shard_packing(&mut recovery, packing)?;
-    // It has the bytes of the checkpoint.
+    // Free the recovery state, which holds the checkpoint's bytes.
     drop(recovery);
-    // Before any file is removed: if a catalog is damaged, a repair can use those that it has replaced.
+    // Read the catalogs before removing any file. If a catalog is damaged, a repair can then use
+    // the older catalogs that it replaced.
     let worker = Worker::new(PlainIo);
     complete(state.read_directories(&worker.offline(&shard_dir(data, number), number)))?;
     wal.keep_only(&state.tables)?;
@@ -198,8 +200,8 @@ fn damaged(data: &Path, shard: u32, what: String) -> WalError {
     }
 }
 
-/// Whether the cause lies in the shard's own files. A lack of room or of open files does not, and may have ended by the
-/// next start.
+/// Returns whether the error is caused by the shard's own files. Running out of disk space or file
+/// descriptors is not damage, and may be resolved by the next startup.
 fn is_damage(error: &RecoverError) -> bool {
     !matches!(error, RecoverError::Log(error) if error.heals() || *error == WalError::Fenced)
 }
@@ -226,7 +228,7 @@ fn out_of_service(
     }
 }
 
-/// The sizes of each shard in a broker with this many shards, but for those of its caches.
+/// Returns the size limits of each shard, except for its caches, in a broker with `shards` shards.
 pub fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
     ShardConfig {
         block_bytes: BLOCK_BYTES,
@@ -237,7 +239,7 @@ pub fn shard_config(settings: &Settings, shards: u32) -> ShardConfig {
     }
 }
 
-/// Gives a shard of a data directory its part of the memory for reads.
+/// Adds a shard's share of the read cache to its configuration, for a standalone broker.
 fn with_caches(
     config: ShardConfig,
     settings: &Settings,
@@ -254,10 +256,11 @@ fn with_caches(
     }
 }
 
-/// The size of segment files: `segmentSizeMb`, or what fits a small volume. The default grows with `maxMessageSize`.
+/// Returns the size of segment files in bytes: `segmentSizeMb`, or less on a small volume. The
+/// default grows with `maxMessageSize`.
 pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &ShardConfig) -> usize {
     let mut wanted = mebibytes(settings.segment_size_mb) as u64;
-    // The segment's own header is less than a block's overhead.
+    // Allow a second `BLOCK_OVERHEAD` for the segment's own header, which is smaller than that.
     let largest = (config.max_entry + 2 * BLOCK_OVERHEAD) as u64;
     if settings.segment_size_mb == Settings::default().segment_size_mb {
         wanted = wanted.max(largest.next_power_of_two());
@@ -265,7 +268,8 @@ pub fn segment_bytes(settings: &Settings, dir: &Path, shards: u32, config: &Shar
     to_usize(Volume::of(dir).segment_bytes(wanted, shards, largest))
 }
 
-/// The write-ahead log accepts all that its shard can have in flight, so it never pushes back.
+/// Returns the options of a shard's write-ahead log. The log accepts everything that its shard can
+/// have in flight, so it never applies backpressure.
 pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
     FileOptions {
         spares_bytes_max: mebibytes(settings.spare_segments_max_mb) as u64,
@@ -278,7 +282,8 @@ pub fn wal_options(settings: &Settings, config: &ShardConfig) -> FileOptions {
             }
             Sync::Never => SyncMode::Never,
         },
-        // Two segments may still have to reach the disk.
+        // Without synced writes, wait longer on close, because up to two segments may still have to
+        // be flushed.
         close_wait: Duration::from_secs(if settings.sync == Sync::Always { 1 } else { 5 }),
         nonce: random_nonce(),
         faults: SlowWrites::of(settings),
@@ -308,7 +313,8 @@ pub(crate) fn first_ledger(cluster: &str) -> i64 {
     vela_log::ids::floor_of_cluster(cluster, wall.as_millis() as u64)
 }
 
-/// Reserves ledger ids for each shard, above all that its topics have. No id may be assigned before this returns.
+/// Reserves ledger ids for each shard, above all ids that its topics use. No ledger id may be
+/// assigned before this returns.
 pub(super) fn reserve_ids(
     meta: &mut RedbMeta,
     shards: &mut [OpenShard],
@@ -340,7 +346,7 @@ pub(super) fn reserve_ids(
     meta.put_all(marks)
 }
 
-/// Makes log writes slow, for tests of what a broker does on slow storage.
+/// Fault injection that delays log writes, for testing the broker on slow storage.
 struct SlowWrites {
     delay: Duration,
     until: Option<Instant>,
@@ -381,7 +387,8 @@ impl Faults for SlowWrites {
     }
 }
 
-/// A part of the buffers' budget for each of `among`, within bounds; the upper one if there is no budget.
+/// Returns `1 / part` of the buffer budget divided by `among`, clamped to `least..=most`. Returns
+/// `most` if there is no budget.
 pub(super) fn share(settings: &Settings, part: u64, among: u32, least: u64, most: u64) -> usize {
     to_usize(match buffer_budget(settings) {
         0 => most,
@@ -389,18 +396,20 @@ pub(super) fn share(settings: &Settings, part: u64, among: u32, least: u64, most
     })
 }
 
-/// Extents that the index of a shard has in memory at most. All shards together take a sixteenth of the budget.
+/// Returns the maximum number of index entries (extents) that a shard keeps in memory. All shards
+/// together use a sixteenth of the buffer budget.
 fn index_extents(settings: &Settings, shards: u32) -> usize {
     share(settings, 16, shards, 256 << 10, INDEX_MAX) / size_of::<vela_log::Extent>()
 }
 
-/// Bytes of entries that a core's sort gathers. All cores together take an eighth of the budget.
+/// Returns the bytes of entries that a core's sort may buffer. All cores together use an eighth of
+/// the buffer budget.
 fn sort_bytes(settings: &Settings, cores: u16) -> usize {
     share(settings, 8, cores.into(), 1 << 20, SORT_MAX)
 }
 
-/// Bytes of idle memory that a core keeps for its next blocks. All cores together keep at most a sixteenth of the
-/// buffers' budget.
+/// Returns the bytes of idle buffers that a core keeps for its next blocks. All cores together keep
+/// at most a sixteenth of the buffer budget.
 pub(super) fn idle_blocks(settings: &Settings, cores: u16) -> usize {
     share(settings, 16, cores.into(), 0, 16 << 20)
 }

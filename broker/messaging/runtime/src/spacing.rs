@@ -1,61 +1,66 @@
-//! How far a short tick is stretched, so that the logs write no more often than their device takes.
+//! Lengthens (stretches) a short read tick, so that the logs do not write more often than the disk
+//! can handle.
 //!
-//! Each turn that brings a message ends in a write. A throttled device answers too many writes with stalls, and then a
-//! short tick has a longer tail than the default one. So the tick grows by steps while messages wait longer than they
-//! would with the default tick, and shrinks when they no longer do. It never exceeds the default. The waits that remain
-//! there are the device's own, and are tolerated with shorter ticks too.
+//! Each event loop iteration that receives a message ends in a disk write. A throttled disk
+//! responds to too many writes with stalls, and a short tick then has a higher tail latency than
+//! the default tick. So the tick grows in steps while messages wait longer than they would with the
+//! default tick, and shrinks when they no longer do. It never exceeds the default. The latency that
+//! remains at the default tick is inherent to the disk, and is tolerated at shorter ticks too.
 //!
-//! All cores share one [`Spacing`]: they share the device, and one core's reads cause another's writes. Time is counted
-//! in periods that had writes.
+//! All cores share one [`Spacing`], because they share the disk and one core's reads cause another
+//! core's writes. Time is counted in periods that had writes.
 
 #[cfg(test)]
 mod tests;
 
-/// The longest stretched tick, which is the default one, in microseconds. A device that stalls even then is left to
-/// stall: blocks grow while their log waits.
+/// The longest stretched tick in microseconds, which equals the default tick. If the disk stalls
+/// even then, the stalls are accepted, and blocks grow while their log waits.
 pub(super) const STRETCHED_MAX_US: u64 = 2000;
-/// The stretched ticks, in microseconds.
+/// The intervals to which a tick can be stretched, in microseconds.
 const STEPS_US: [u64; 9] = [300, 400, 500, 600, 750, 1000, 1250, 1600, STRETCHED_MAX_US];
-/// Writes are judged by the slowest one of a period of this many microseconds.
+/// The length of a measurement period in microseconds. Each period is judged by its slowest write.
 const PERIOD_US: u64 = 100_000;
-/// A wait that is always tolerated, in microseconds: the default tick and a write.
+/// The message latency that is always tolerated, in microseconds: the default tick plus one write.
 const TOLERATED_US: u64 = STRETCHED_MAX_US + 1000;
-/// Periods after which a stall is forgotten. A limit of writes a second stalls again within this time.
+/// Number of periods after which a stall is forgotten. A disk with an IOPS limit stalls again
+/// within this time.
 const FORGOTTEN_AFTER: u64 = 12;
-/// The least and the most periods before the next shorter tick is tried.
+/// The minimum and maximum number of periods before the next shorter tick is tried.
 const HOLD: (u64, u64) = (3, 600);
-/// Shorter ticks are tried so rarely that their stalls take one part in this many of the time.
+/// Shorter ticks are tried so rarely that the resulting stalls take at most `1 / PROBES_PART` of
+/// the time.
 const PROBES_PART: u64 = 1000;
-/// A tick that has lasted this many periods did not cause the stalls that follow.
+/// If a tick has been in use for this many periods, later stalls are not attributed to it.
 const PROVEN_AFTER: u64 = 50;
-/// Periods over which a baseline is measured.
+/// Number of periods over which the baseline latency is measured.
 const BASELINE_PERIODS: usize = 20;
-/// The least and the most periods for which a baseline is valid.
+/// The minimum and maximum number of periods for which a baseline latency stays valid.
 const BASELINE_LIFE: (u64, u64) = (100, 3000);
 
-/// See the module.
+/// Adapts the read tick of all cores to the disk's write latency.
 #[derive(Debug)]
 pub(super) struct Spacing {
     configured_us: u64,
     tick_us: u64,
     period_ends_us: u64,
-    /// The slowest write of this period.
+    /// The duration of the slowest write in this period, in microseconds.
     slowest_us: u64,
-    /// The sum of recent waits beyond the tolerated one. Shorter waits reduce it.
+    /// The accumulated latency beyond the tolerated latency, in microseconds. Periods with lower
+    /// latency reduce it.
     excess_us: u64,
-    /// Periods since the last wait that was too long.
+    /// The number of periods since the latency was last too high.
     calm: u64,
-    /// Periods since the tick has changed.
+    /// The number of periods since the tick last changed.
     age: u64,
-    /// The age at which a shorter tick is tried.
+    /// The value of `age` at which a shorter tick is tried.
     hold: u64,
-    /// The last change has shortened the tick.
+    /// Whether the last change shortened the tick.
     probing: bool,
     baseline: Baseline,
 }
 
 impl Spacing {
-    /// `None` if the configured tick is too long to be stretched.
+    /// Creates the controller. Returns `None` if the configured tick is too long to be stretched.
     pub(super) fn new(configured_us: u64) -> Option<Self> {
         (configured_us < STRETCHED_MAX_US).then(|| Self {
             configured_us,
@@ -71,18 +76,19 @@ impl Spacing {
         })
     }
 
-    /// The tick for all cores, in microseconds.
+    /// Returns the current tick interval for all cores, in microseconds.
     pub(super) fn tick_us(&self) -> u64 {
         self.tick_us
     }
 
-    /// Records how long the slowest of a core's writes since its last report took.
+    /// Records the duration of a core's slowest write since that core's last report.
     pub(super) fn record(&mut self, slowest_us: u64, now_us: u64) {
         self.slowest_us = self.slowest_us.max(slowest_us);
         if now_us >= self.period_ends_us {
             self.period_ends_us = now_us + PERIOD_US;
             let write_us = std::mem::take(&mut self.slowest_us);
-            // Before its own write a message waits for the tick, or for one of its log's two writes to end.
+            // Estimate the message latency: before its own write, a message waits for the tick or
+            // for one of the log's two in-flight writes.
             self.end_period(write_us + self.tick_us.max(write_us / 2));
         }
     }
@@ -91,7 +97,8 @@ impl Spacing {
         self.age += 1;
         self.baseline.age += 1;
         if self.age == 1 && !self.probing {
-            // The device still works off what the shorter tick has written.
+            // Skip this period, because the disk is still processing the writes from the shorter
+            // tick.
             return;
         }
         let (tolerated_us, noise_us) = self.baseline.tolerance();
@@ -100,7 +107,8 @@ impl Spacing {
                 return;
             }
             if self.baseline.tolerance().0 > tolerated_us + tolerated_us / 4 {
-                // Shorter ticks were given up for waits that the longest one has too.
+                // Shorter ticks were abandoned because of latency that the longest tick has too, so
+                // retry them soon.
                 self.hold = HOLD.0;
             }
         } else {
@@ -111,7 +119,8 @@ impl Spacing {
                 true => (self.excess_us + wait_us).saturating_sub(tolerated_us),
                 false => 0,
             };
-            // One stall, however long, says nothing about the rate, unless the tick has just become shorter.
+            // A single stall, however long, is no evidence of a too high write rate, unless the
+            // tick was just shortened.
             let evidence_us = match self.probing && self.age <= HOLD.0 {
                 true => self.excess_us,
                 false => before_us,
@@ -150,21 +159,23 @@ impl Spacing {
     }
 }
 
-/// The longest waits of periods with the default tick.
+/// The disk's inherent latency: statistics of each period's highest latency at the default tick.
 #[derive(Debug, Default)]
 struct Baseline {
-    /// The measurement in progress.
+    /// The latency samples of the measurement in progress.
     waits_us: Vec<u64>,
     mean_us: u64,
-    /// The mean absolute deviation.
+    /// The mean absolute deviation of the samples, in microseconds.
     deviation_us: u64,
-    /// Periods since it was measured, and for which it is valid.
+    /// The number of periods since the baseline was measured, and the number for which it stays
+    /// valid.
     age: u64,
     life: u64,
 }
 
 impl Baseline {
-    /// The wait that is tolerated on average, and the sum of excesses that chance explains.
+    /// Returns the tolerated average latency, and the accumulated excess that random variation
+    /// explains, in microseconds.
     fn tolerance(&self) -> (u64, u64) {
         let tolerated_us = self.mean_us + self.deviation_us / 2;
         match self.age < self.life {
@@ -173,7 +184,7 @@ impl Baseline {
         }
     }
 
-    /// Adds a period. True if that completes a measurement.
+    /// Adds one period's latency sample. Returns whether the measurement is now complete.
     fn measure(&mut self, wait_us: u64) -> bool {
         self.waits_us.push(wait_us);
         if self.waits_us.len() < BASELINE_PERIODS {
@@ -184,7 +195,7 @@ impl Baseline {
         let deviations = self.waits_us.drain(..).map(|us| us.abs_diff(mean_us));
         self.deviation_us = deviations.sum::<u64>() / count;
         if mean_us > 2 * self.mean_us {
-            // This may be a passing disturbance, which must not excuse stalls for long.
+            // A much higher baseline may be a temporary disturbance, so let it expire soon.
             self.life = BASELINE_LIFE.0;
         } else if self.age >= self.life {
             self.life = (self.life * 4).min(BASELINE_LIFE.1);

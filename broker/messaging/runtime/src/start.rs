@@ -37,10 +37,11 @@ use vela_system::RateTable;
 
 /// Runs the broker until SIGTERM, SIGINT or SIGHUP, and returns whether it stopped cleanly.
 ///
-/// `commit` names the build in the metrics. `announce` gets the broker's URLs when it accepts connections.
+/// `commit` identifies the build in the metrics. `announce` is called with the broker's URLs once
+/// it accepts connections.
 ///
 /// # Errors
-/// [`StartError`] if it cannot start; nothing is left running then.
+/// Returns [`StartError`] if the broker cannot start. No thread is left running in that case.
 pub fn serve(
     settings: &Settings,
     commit: &'static str,
@@ -54,7 +55,8 @@ pub fn serve(
     let reactor = preflight::reactor(settings.io_uring)?;
     let ip = listen::address(&settings.bind_address)?;
     let source = Source::open(settings, cores, &stop)?;
-    // Bound now, so that a taken port is reported before the logs are read. They listen when all is ready.
+    // Bind the ports now, so that a port conflict is reported before the logs are recovered.
+    // Listening starts once the broker is ready.
     let ports = Ports::bind(settings, ip, cores)?;
     let post = Arc::new(Post::new(cores));
     let verifier = Verifier::start(settings, &post)?;
@@ -80,7 +82,7 @@ pub fn serve(
         ..
     } = backend;
     let (broker, clusters_changed) = (Arc::new(web), store.clusters_changed());
-    // The store closes with the last core.
+    // Drop this reference, so that the metadata store closes when the last core stops.
     drop(store);
 
     let (shards, ready) = (broker.topology.routing.shards(), Arc::clone(&broker.ready));
@@ -112,7 +114,7 @@ pub fn serve(
     Ok(clean && accepted)
 }
 
-/// Takes connections until a signal comes. False if that has failed.
+/// Accepts connections until a stop signal arrives. Returns false if accepting failed.
 fn accept(
     acceptor: Acceptor<Message>,
     listeners: &[BinaryListener],
@@ -125,7 +127,8 @@ fn accept(
         Limits {
             connections: settings.broker_max_connections,
             per_address: settings.broker_max_connections_per_ip,
-            // Read each time: the limit can be raised while the broker runs.
+            // Compute this each time, because the open file limit can be raised while the broker
+            // runs.
             descriptors: vela_system::connection_descriptors(shards),
         }
     };
@@ -135,7 +138,7 @@ fn accept(
         .is_ok()
 }
 
-/// Where a broker's data is.
+/// The location of a broker's data: a local data directory or a cluster.
 enum Source {
     Directory(DataDir),
     Cluster(cluster::Found),
@@ -189,7 +192,8 @@ impl Source {
     }
 }
 
-/// Starts the cores. Returns them, and what passes connections and HTTP requests to them.
+/// Starts the cores. Returns the core threads, the connection acceptor, and the HTTP server's
+/// handle to the cores.
 fn start_cores(
     backend: &mut Backend,
     post: Arc<Post<Message>>,
@@ -259,7 +263,7 @@ fn start_cores(
     Ok((threads, acceptor, web))
 }
 
-/// The threads for TLS handshakes, if any port has TLS.
+/// Starts the threads for TLS handshakes, if any port uses TLS.
 fn handshakes(
     ports: &Ports,
     intake: &Intake,
@@ -277,7 +281,7 @@ fn handshakes(
         })
 }
 
-/// Starts HTTP and listens on all ports.
+/// Starts the HTTP server and starts listening on all ports.
 fn open_listeners(
     ports: Ports,
     handshakes: Option<&Handshakes>,
@@ -292,14 +296,16 @@ fn open_listeners(
     Ok((web, listeners, addresses))
 }
 
-/// The socket that becomes readable when the process is asked to end.
+/// Installs the signal handlers, and returns a socket that becomes readable when the process is
+/// asked to stop.
 fn signals() -> Result<UnixStream, StartError> {
     let fail = |cause| StartError::System {
         what: "cannot set up signal handling",
         cause,
     };
     let (asked, stop) = UnixStream::pair().map_err(fail)?;
-    // As a JVM does: with `nohup` the broker outlives the terminal it was started in.
+    // Like a JVM, leave an ignored SIGHUP ignored, so that a broker started with `nohup` outlives
+    // its terminal.
     let hang_up = (!is_ignored(SIGHUP)).then_some(SIGHUP);
     for signal in [SIGTERM, SIGINT].into_iter().chain(hang_up) {
         let asked = asked.try_clone().map_err(fail)?;
@@ -316,7 +322,8 @@ fn is_ignored(signal: i32) -> bool {
     mask.is_some_and(|mask| mask & (1 << (signal - 1)) != 0)
 }
 
-/// Each connection is an open file: takes as many as the system lets us.
+/// Raises the soft limit on open files to the hard limit, because each connection needs a file
+/// descriptor.
 pub fn raise_open_files() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum

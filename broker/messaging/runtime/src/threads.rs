@@ -1,4 +1,4 @@
-//! The thread of a core: its CPU and its time slice.
+//! Starts a core's thread, and sets its CPU affinity and scheduler time slice.
 
 use super::contract::{CoreEngine, Storage};
 use super::core::{Core, Setup};
@@ -41,7 +41,7 @@ where
             if let Some(cpu) = cpu
                 && let Err(error) = pin(cpu)
             {
-                // An unpinned core works, only more slowly.
+                // Pinning is optional: an unpinned core still works, only more slowly.
                 tracing::warn!(core = id, cpu, "core is not pinned: {error}");
             }
             if let Err(error) = super::raw::set_time_slice(TIME_SLICE_NS) {
@@ -72,7 +72,7 @@ fn pin(cpu: usize) -> rustix::io::Result<()> {
     rustix::thread::sched_setaffinity(None, &set)
 }
 
-/// Lets the calling thread preempt a core when it wakes.
+/// Shortens the calling thread's time slice, so that it preempts a core thread when it wakes.
 pub(super) fn go_before_cores() {
     if let Err(error) = super::raw::set_time_slice(WRITER_SLICE_NS) {
         tracing::debug!("a writer keeps the usual time slice: {error}");

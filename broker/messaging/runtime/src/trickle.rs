@@ -1,7 +1,9 @@
-//! Frames that arrive a few bytes at a time. Each read costs the core a turn, so thousands of peers that send a byte
-//! now and then could keep it busy. Therefore the kernel is asked to wait ([`raw::set_low_water`]) until the rest of
-//! such a frame has arrived, or enough to be worth a turn. An honest peer loses nothing, because its frame cannot be
-//! used earlier. The socket is still read periodically, so that the frame's progress is seen.
+//! Handles *trickling* frames, which arrive a few bytes at a time. Each read costs the core an
+//! event loop iteration, so thousands of peers that send occasional bytes could keep it busy. The
+//! socket's low-water mark is therefore raised ([`raw::set_low_water`]) until the rest of the
+//! frame, or enough to justify a read, has arrived. This adds no latency, because an incomplete
+//! frame cannot be used anyway. The socket is still read periodically, so that the frame's progress
+//! is seen.
 
 use super::conn::{Conn, Read, Reading};
 use super::contract::{ConnId, CoreEngine, Now, Storage};
@@ -9,25 +11,26 @@ use super::core::Core;
 use super::raw;
 use std::collections::VecDeque;
 
-/// Reads below this many bytes in the middle of a frame are tiny.
+/// A read of fewer than this many bytes in the middle of a frame counts as tiny.
 const TINY: usize = 512;
-/// Tiny reads in a row after which a frame trickles.
+/// Number of consecutive tiny reads after which a frame counts as trickling.
 const SOME: u8 = 2;
-/// Bytes that are worth a turn, at most: far below every receive buffer.
+/// The maximum low-water mark in bytes, which is far below the size of any receive buffer.
 const ENOUGH: u16 = 4096;
-/// How often a trickling frame is checked, in milliseconds; more often where `frameTimeout` is short.
+/// Interval for checking the progress of a trickling frame, in milliseconds. A short `frameTimeout`
+/// reduces the interval.
 const CHECK_MS: u64 = 1000;
-/// The most trickling frames that one turn checks.
+/// Maximum number of trickling frames checked per event loop iteration.
 const CHECKS_PER_TURN: usize = 64;
 
-/// The trickle state of one connection.
+/// Tracks whether a connection's incomplete frame is arriving only a few bytes at a time.
 #[derive(Debug)]
 pub(super) struct Trickle {
-    /// Tiny reads in a row.
+    /// The number of consecutive tiny reads.
     tiny: u8,
-    /// Bytes for which the kernel waits.
+    /// The socket's current low-water mark (`SO_RCVLOWAT`), in bytes.
     low_water: u16,
-    /// A check of the connection is scheduled.
+    /// Whether a periodic check of the connection is scheduled.
     pub(super) listed: bool,
 }
 
@@ -41,7 +44,8 @@ impl Default for Trickle {
     }
 }
 
-/// Connections whose frames trickle, by the time of the next check.
+/// The connections whose frames arrive a few bytes at a time, ordered by the time of their next
+/// check.
 #[derive(Debug)]
 pub(super) struct TrickleChecks {
     every_ms: u64,
@@ -56,21 +60,23 @@ impl TrickleChecks {
         }
     }
 
-    /// When the next check is due, in milliseconds.
+    /// Returns the time in milliseconds at which the next check is due.
     pub(super) fn next(&self) -> Option<u64> {
         self.due.front().map(|(at, _, _)| *at)
     }
 }
 
 impl Conn {
-    /// Whether the kernel waits for more than a byte of this connection.
+    /// Returns whether the socket's low-water mark is raised because its frame arrives a few bytes
+    /// at a time.
     pub(super) fn trickles(&self) -> bool {
         self.trickle.low_water > 1
     }
 
-    /// Sets after a read how many bytes the kernel waits for.
+    /// Updates the socket's low-water mark after a read.
     fn settle_low_water(&mut self, read: Read) {
-        // A part of what the frame misses may be here already, in an incomplete TLS record.
+        // Some of the frame's missing bytes may already have arrived in an incomplete TLS record,
+        // so prefer the record's missing bytes.
         let missing = || {
             self.tls
                 .as_ref()
@@ -79,7 +85,8 @@ impl Conn {
         };
         let missing = match read {
             Read::Short(n) if n < TINY => missing(),
-            // A read that finds nothing says nothing, unless the one before it brought what the kernel waits for.
+            // An empty read leaves the mark unchanged, unless the previous read has left fewer
+            // bytes missing than the mark.
             Read::Empty if !self.trickles() || missing() >= Some(self.trickle.low_water.into()) => {
                 return;
             }
@@ -102,7 +109,8 @@ impl Conn {
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
-    /// Records a read whose frames were handed over. True if the frame trickles, so the core must wait for readiness.
+    /// Records a read whose frames were passed to the engine. Returns true if the incomplete frame
+    /// is trickling, so that the core must wait for socket readiness.
     pub(super) fn note_trickle(&mut self, key: usize, read: Read, now: Now) -> bool {
         let Some(conn) = self.conns.get_mut(key) else {
             return false;
@@ -122,7 +130,7 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         true
     }
 
-    /// Reads the trickling connections whose check is due.
+    /// Reads the connections with a raised low-water mark whose periodic check is due.
     pub(super) fn check_trickles(&mut self, now: Now) {
         for _ in 0..CHECKS_PER_TURN {
             let Some((at, key, id)) = self.trickle_checks.due.pop_front() else {
@@ -149,7 +157,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Reads the bytes below the low-water mark, one portion at most.
+    /// Reads the bytes that are waiting below the low-water mark, up to the connection's read
+    /// quota.
     fn read_now(&mut self, key: usize, now: Now) {
         let fair = self.engine.serves_in_small_parts();
         let Some(part) = self.conns.get(key).map(|conn| conn.portion.bytes(fair)) else {

@@ -1,4 +1,5 @@
-//! `vela upgrade` on a single broker: the file `format` first, then the cores. The backup follows with its next round.
+//! `vela upgrade` on a standalone broker: updates the `format` file first, and then notifies the
+//! cores. The backup gets the new format with its next round.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use vela_log_io::lock::{DataDir, DataDirError, FormatFile};
 
 use super::hosts::Host;
 
-/// The format of the data directory, and the cores that write in it.
+/// The storage format of the data directory, and the cores to notify when it changes.
 pub(super) struct DirectoryFormat {
     file: Arc<FormatFile>,
     hosts: Vec<Arc<Host>>,

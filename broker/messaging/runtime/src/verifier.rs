@@ -1,4 +1,5 @@
-//! The thread that verifies the credentials of binary connections, so that no core does.
+//! The thread that verifies the credentials of binary protocol connections, to keep that work off
+//! the cores.
 
 use super::error::StartError;
 use super::post::Post;
@@ -12,12 +13,13 @@ use vela_engine::message::SessionRef;
 use vela_engine::{CoreEngine, Engine, Message, Now, ToCore};
 use vela_security::authentication::Authenticator;
 
-/// Verifications in flight, of all cores. Further clients get ServiceNotReady.
+/// Maximum number of in-flight verifications across all cores. Further clients get
+/// `ServiceNotReady`.
 const IN_FLIGHT: usize = 2048;
-/// How soon a result is offered again to a core whose mailbox was full.
+/// Delay before retrying to send a result to a core whose mailbox was full.
 const RETRY: Duration = Duration::from_millis(5);
 
-/// A core's handle on the thread.
+/// A core's handle to the credential verification thread.
 #[derive(Clone)]
 pub(super) struct Verifier {
     pub(super) authenticator: Arc<Authenticator>,
@@ -27,7 +29,8 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    /// Loads the providers and starts the thread, which ends with the process. `None` if authentication is off.
+    /// Loads the authentication providers and starts the thread, which runs until the process
+    /// exits. Returns `None` if authentication is disabled.
     pub(super) fn start(
         settings: &Settings,
         post: &Arc<Post<Message>>,
@@ -64,7 +67,7 @@ impl Verifier {
         Ok(Some(verifier))
     }
 
-    /// Takes an engine's requests. True if it had any.
+    /// Submits an engine's pending authentication requests. Returns whether there were any.
     pub(super) fn carry_out(&self, engine: &mut Engine, now: Now) -> bool {
         let requests = std::mem::take(&mut engine.effects().authentications);
         let any = !requests.is_empty();

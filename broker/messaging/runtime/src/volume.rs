@@ -1,25 +1,27 @@
-//! Fits the logs to the volume that holds the data directory.
+//! Sizes the logs to fit the volume that holds the data directory.
 //!
-//! The rules use the volume's size and not its free space, so that every start decides alike.
+//! The rules use the volume's total size rather than its free space, so that every startup makes
+//! the same decision.
 
 use std::path::Path;
 use vela_engine::ShardStats;
 use vela_http::DiskSample;
 
-/// Segments that each shard's part of the volume has room for. A busy shard takes at least two and its reserve.
+/// Number of segments that must fit in each shard's share of the volume. A busy shard uses at least
+/// two segments plus its reserve.
 const SEGMENTS_PER_SHARD: u64 = 16;
-/// The smallest segment, bytes.
+/// The minimum segment size in bytes.
 const SEGMENT_MIN: u64 = 8 << 20;
-/// The smallest part of the volume that is worth a shard, bytes.
+/// The minimum share of the volume per shard, in bytes.
 const SHARD_MIN: u64 = 8 * SEGMENT_MIN;
 
-/// A file system, by its size in bytes.
+/// A file system, represented by its total size in bytes.
 #[derive(Copy, Clone, Debug)]
 pub struct Volume(u64);
 
 impl Volume {
-    /// The volume that has `dir`, or will have it once it is made. A volume that does not report its size limits
-    /// nothing.
+    /// Returns the volume that contains `dir`, or will contain it once it is created. A volume that
+    /// does not report its size imposes no limits.
     pub fn of(dir: &Path) -> Self {
         let dir = Path::new(".").join(dir);
         let found = dir
@@ -29,23 +31,25 @@ impl Volume {
         Self(bytes.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX))
     }
 
-    /// Shards of a new data directory: one for each core, as far as they fit.
+    /// Returns the number of shards for a new data directory: one per core, or fewer if the volume
+    /// is too small.
     pub fn shards(self, cores: u16) -> u32 {
         let fit = u32::try_from(self.0 / SHARD_MIN).unwrap_or(u32::MAX);
         fit.min(u32::from(cores)).max(1)
     }
 
-    /// Bytes that messages leave free: each shard may have to copy most of a segment before one can be dropped.
+    /// Returns the bytes that publishes must leave free, because each shard may have to copy most
+    /// of a segment before it can drop a segment.
     pub(super) fn headroom(self, segment_bytes: u64, shards: u32) -> u64 {
         match self.0 {
-            // Such a volume does not report its free space either.
+            // A volume that does not report its size does not report its free space either.
             u64::MAX => 0,
             size => segment_bytes.saturating_mul(shards.into()).min(size / 8),
         }
     }
 
-    /// Bytes that can be published before a shard refuses. Shards take space a segment at a time, which limits the
-    /// precision.
+    /// Returns the bytes that can be published before a shard rejects publishes. The result is
+    /// approximate, because shards allocate whole segments.
     fn room(self, free: u64, shards: &[ShardStats]) -> u64 {
         if shards.iter().any(|shard| shard.state.lacks_room()) {
             return 0;
@@ -55,17 +59,19 @@ impl Volume {
         free.saturating_sub(self.headroom(segment_bytes, count))
     }
 
-    /// Bytes of a segment: `wanted`, or less on a small volume, as long as a block of `largest` bytes has room in it.
+    /// Returns the segment size in bytes: `wanted`, or less on a small volume, provided that a
+    /// block of `largest` bytes still fits.
     pub(super) fn segment_bytes(self, wanted: u64, shards: u32, largest: u64) -> u64 {
         let share = self.0 / SEGMENTS_PER_SHARD / u64::from(shards.max(1));
-        // A power of two, so that a size that is reported a little differently leaves the spares usable.
+        // Round down to a power of two, so that spare segment files stay usable if the reported
+        // volume size varies slightly.
         let fit = 1 << share.max(SEGMENT_MIN).ilog2();
         wanted.min(largest.next_power_of_two().max(fit))
     }
 }
 
-/// The size of the volume of `dir`, and the room that these shards have left. `None` if the volume does not report
-/// them.
+/// Returns the size of the volume that contains `dir`, and the space left for publishes to these
+/// shards. Returns `None` if the volume does not report its size.
 pub(super) fn disk_sample(dir: &Path, shards: &[ShardStats]) -> Option<DiskSample> {
     let found = rustix::fs::statvfs(dir).ok()?;
     let size = found.f_blocks.saturating_mul(found.f_frsize);

@@ -1,4 +1,5 @@
-//! The log of a shard in either kind of broker. One type, so that the cores' loop is compiled once.
+//! A shard's log in a standalone broker or a cluster. It is a single enum, so that the cores' event
+//! loop is compiled only once.
 
 use bytes::Bytes;
 use vela_cluster::BucketWal;
@@ -7,14 +8,14 @@ use vela_log::sorted::{FileId, Work};
 use vela_log::wal::{FileWrite, Offloadable, Segment, Space, Wal, WalError, WalEvent};
 use vela_log_io::file::FileWal;
 
-/// See the module.
+/// A shard's write-ahead log: local files in a standalone broker, or the journal in a cluster.
 #[allow(clippy::large_enum_variant)] // A core keeps each log in a box.
 pub(super) enum AnyWal {
     File(FileWal),
     Bucket(BucketWal),
 }
 
-/// Implements methods of [`Wal`] by calling those of the log inside.
+/// Implements methods of [`Wal`] by forwarding them to the wrapped log.
 macro_rules! forward {
     ($(fn $name:ident($self:ident: $receiver:ty $(, $argument:ident: $type:ty)*) $(-> $output:ty)?;)*) => {$(
         #[inline]

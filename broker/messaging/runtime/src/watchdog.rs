@@ -1,4 +1,5 @@
-//! A thread that detects stalls: of a core after a second, and of any other work after a minute. It only logs and counts them.
+//! The watchdog thread, which detects a stalled core after a second and any other stalled work
+//! after a minute. It only logs and counts stalls.
 
 use super::contract::CoreId;
 use super::post::Post;
@@ -10,7 +11,7 @@ use vela_system::stalls::{STALLS, Subject};
 
 /// How often the watchdog checks.
 const CHECK: Duration = Duration::from_millis(250);
-/// How long a core that does not sleep may make no turn.
+/// A core counts as stalled if it is awake but starts no event loop iteration for this long.
 const STALL: Duration = Duration::from_secs(1);
 
 struct Heartbeat {
@@ -82,12 +83,14 @@ fn check<M: Send + 'static>(post: &Post<M>, core: CoreId, heartbeat: &mut Heartb
     }
 }
 
-/// A thread's state according to the kernel: the first thing to know about a stalled core.
+/// Describes a thread's kernel scheduling state, which is the first clue for diagnosing a stalled
+/// core.
 fn thread_state(thread: i32) -> String {
     let dir = format!("/proc/self/task/{thread}");
     let read = |name: &str| std::fs::read_to_string(format!("{dir}/{name}")).unwrap_or_default();
     let stat = read("stat");
-    // The state follows the name, which is in parentheses and may contain anything.
+    // In `stat`, the state follows the thread name, which is in parentheses and may contain any
+    // character.
     let state = stat.rsplit(')').next().unwrap_or_default();
     match state.trim_start().chars().next() {
         Some('R') => "waits for its CPU or runs on it".to_owned(),

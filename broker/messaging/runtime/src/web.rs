@@ -1,4 +1,4 @@
-//! The broker as HTTP sees it.
+//! Implements the broker interface that the HTTP server uses.
 
 use super::connection_limits::{ConnectionLimits, Limits};
 use super::contract::CoreMetrics;
@@ -28,7 +28,8 @@ use vela_security::unauthenticated::Unauthenticated;
 use vela_system::sockets::SocketBudget;
 use vela_system::stalls::STALLS;
 
-/// The kernel completes a connection over loopback within the call. The HTTP thread waits no longer than this.
+/// The timeout for the HTTP thread's blocking loopback connect. The kernel normally completes it
+/// within the call.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Implements [`Broker`] for the HTTP server.
@@ -40,10 +41,12 @@ pub(super) struct Web {
     pub(super) intake: Arc<Intake>,
     pub(super) dynamic: Arc<Dynamic>,
     pub(super) startup: Arc<vela_http::Startup>,
-    /// Weak: the store closes with the last core, not with a connection of HTTP.
+    /// A weak reference, so that the metadata store closes with the last core and not with the last
+    /// HTTP connection.
     pub(super) meta: Weak<SharedMeta>,
     pub(super) bucket: Option<vela_object_store_io::Report>,
-    /// Weak, because the hosts close logs when they are dropped.
+    /// A weak reference, because it keeps the cores' log hosts alive, which close logs when
+    /// dropped.
     pub(super) format: Option<Weak<DirectoryFormat>>,
     pub(super) cluster: Option<vela_http::Cluster>,
     pub(super) topology: Topology,
@@ -68,7 +71,8 @@ impl Web {
             .lock()
             .map(|metrics| metrics.clone())
             .unwrap_or_default();
-        // A core's metrics lag its work, and a shard that has just moved must not be listed by two cores.
+        // Filter by the current owner, because a core's metrics lag, and a shard that has just
+        // moved must not be listed by two cores.
         let is_here = |shard| self.topology.routing.owner(shard) == core;
         metrics.stats.shards.retain(|shard| is_here(shard.number));
         metrics.writes.retain(|shard, _| is_here(*shard));
@@ -181,7 +185,7 @@ impl Broker for Web {
         responder: Responder,
         request: Box<Request>,
     ) -> Result<(), (Responder, Box<Request>)> {
-        // A stopping core takes no requests; dropping the responder reports that.
+        // A stopping core accepts no requests. Dropping the responder reports that to the caller.
         if self.post.is_stopping() {
             return Ok(());
         }
@@ -204,7 +208,8 @@ pub(super) struct CoreDialer {
     dynamic: Arc<Dynamic>,
     shards: u32,
     sockets: Arc<SocketBudget>,
-    /// Shared with the binary port. A connection that is made here counts under the address of its HTTP client.
+    /// The connection counts, shared with the binary port. A connection opened here counts under
+    /// the address of its HTTP client.
     connections: Arc<ConnectionLimits>,
 }
 
@@ -221,7 +226,8 @@ impl Dialer for CoreDialer {
 }
 
 impl CoreDialer {
-    /// The one session of all replicators. Clients cannot crowd it out.
+    /// Opens the single session that all replicators share. It is exempt from connection limits, so
+    /// clients cannot crowd it out.
     pub(super) fn dial_for_replicators(&self) -> io::Result<TcpStream> {
         let limits = Limits {
             descriptors: u64::MAX,
@@ -271,7 +277,8 @@ impl CoreDialer {
     }
 }
 
-/// Both ends of a new TCP connection. A Unix socket would not do: cores discard peeked bytes in a way that only TCP has.
+/// Returns both ends of a new loopback TCP connection. A Unix socket would not work, because cores
+/// discard peeked bytes with `MSG_TRUNC`, which only TCP supports.
 fn loopback_pair(budget: &SocketBudget) -> io::Result<(TcpStream, TcpStream)> {
     let socket = || {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
@@ -284,13 +291,14 @@ fn loopback_pair(budget: &SocketBudget) -> io::Result<(TcpStream, TcpStream)> {
     listener.set_read_timeout(Some(CONNECT_TIMEOUT))?;
     near.connect_timeout(&listener.local_addr()?, CONNECT_TIMEOUT)?;
     let (far, from) = listener.accept()?;
-    // The core will trust this connection, so it must not be one that another process has made meanwhile.
+    // The core will trust this connection, so verify that it was not opened by another process.
     if from.as_socket() != near.local_addr()?.as_socket() {
         return Err(io::Error::other(
             "another process connected to the loopback port first",
         ));
     }
-    // A reset leaves no port in TIME_WAIT, which a stream of REST requests would use up.
+    // Close with a reset, which leaves no port in TIME_WAIT. Otherwise a stream of REST requests
+    // would exhaust the ports.
     near.set_linger(Some(Duration::ZERO))?;
     for end in [&near, &far] {
         end.set_tcp_nodelay(true)?;

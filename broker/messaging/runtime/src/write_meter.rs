@@ -1,4 +1,5 @@
-//! Measures the writes of one shard's log, and passes its requests on to the watchdog.
+//! Measures the write latency of one shard's log, and reports the log's in-flight requests to the
+//! stall watchdog.
 
 use super::shard_stalls::{Request, ShardStalls};
 use std::cell::Cell;
@@ -12,7 +13,8 @@ use vela_log::sorted::Work;
 use vela_log::wal::WalEvent;
 
 pub(super) struct WriteMeter {
-    /// The blocks in flight, each with the time of its submission and its bytes. The shard bounds their number.
+    /// The in-flight blocks, each with its sequence number, submission time and size in bytes. The
+    /// shard limits their number.
     in_flight: VecDeque<(u64, Instant, usize)>,
     pub(super) sample: WriteSample,
     recent: Cell<Writes>,
@@ -20,7 +22,7 @@ pub(super) struct WriteMeter {
 }
 
 impl WriteMeter {
-    /// The writes that have ended since the last call.
+    /// Returns the statistics of the writes that have completed since the last call.
     pub(super) fn take_recent(&self) -> Writes {
         self.recent.take()
     }

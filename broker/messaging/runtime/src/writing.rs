@@ -1,4 +1,5 @@
-//! Sending: one call per connection and turn, all of them in one batch where there is little to send.
+//! Socket writes: one send call per connection and event loop iteration (turn). Small sends are
+//! combined into one batch.
 
 use super::conn::Conn;
 use super::contract::{ConnId, CoreEngine, Now, Output, Storage};
@@ -12,25 +13,25 @@ use std::net::TcpStream;
 use vela_security::tls::{MAX_WRITE, Scratch, TlsSession};
 use vela_system::sockets::{SocketShare, first_bytes};
 
-/// Bytes one connection may send before others get their turn.
+/// Maximum bytes sent to one connection before other connections are served.
 const SEND_BUDGET: usize = 1024 * 1024;
-/// Pieces of one `sendmsg`.
+/// Maximum number of buffers per `sendmsg` call.
 const SLICES: usize = 64;
 
-/// The result of sending.
+/// The result of sending a connection's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Sent {
-    /// Everything.
+    /// All output was sent.
     All,
-    /// The kernel takes no more now.
+    /// The socket accepts no more data for now.
     Blocked,
-    /// Enough for this turn.
+    /// The connection has used its send budget for this loop iteration, and has more output.
     More,
     /// The socket failed.
     End,
 }
 
-/// A socket that takes no more than its share allows.
+/// A socket writer that writes no more than the socket's share of the kernel buffer budget allows.
 struct Writer<'a> {
     stream: &'a TcpStream,
     share: &'a mut SocketShare,
@@ -58,7 +59,7 @@ impl Write for Writer<'_> {
     }
 }
 
-/// Copies all output into `slot`. Returns its length; 0 if it does not fit.
+/// Copies all output into `slot`. Returns the number of bytes, or 0 if the output does not fit.
 fn gather(output: &impl Output, slot: &mut [u8]) -> usize {
     let mut slices = [IoSlice::new(&[]); SLICES];
     let count = output.io_slices(&mut slices);
@@ -98,7 +99,8 @@ fn send<E: CoreEngine>(conn: &mut Conn, engine: &mut E, scratch: &mut Scratch, n
     })
 }
 
-/// Sends in as few calls as the pieces of the output allow, and adds the bytes to `total`.
+/// Sends output without TLS, in as few system calls as possible, and adds the sent bytes to
+/// `total`.
 fn send_plain(
     socket: &mut Writer<'_>,
     output: &mut impl Output,
@@ -139,7 +141,8 @@ fn send_tls(
             0 => return Ok(Sent::All),
             _ if *total >= SEND_BUDGET => return Ok(Sent::More),
             count => {
-                // Records that the socket does not take would wait outside the pool of output.
+                // Encrypt only as much as the socket accepts, because buffered TLS records are not
+                // counted in the output memory pool.
                 let room = socket.share.send_room(output.queued().min(MAX_WRITE))?;
                 let slices = slices.get(..count).unwrap_or_default();
                 match room < output.queued().min(MAX_WRITE) {
@@ -155,14 +158,15 @@ fn send_tls(
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
-    /// Sends the output of these connections. An id may occur twice. Those for which there is no time are queued.
+    /// Sends the output of the connections `ids`, which may contain duplicates. Connections that
+    /// exceed the time budget are queued for the next loop iteration.
     pub(super) fn flush_all(&mut self, mut ids: impl Iterator<Item = ConnId>, now: Now) {
         let mut calls = std::mem::take(&mut self.calls);
         let mut until_us = None;
         while let Some(id) = ids.next() {
             let us = self.clock.us();
             if us >= *until_us.get_or_insert(us + STRETCH_US) {
-                // Before those that have just had their turn.
+                // Queue the remaining connections ahead of the connections that were just served.
                 (self.queues.unflushed).splice(..0, std::iter::once(id).chain(ids));
                 break;
             }
@@ -179,10 +183,12 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 continue;
             };
             match output.queued() {
-                // Records may wait although the engine has nothing more.
+                // Always flush a TLS connection, because encrypted records may be buffered even if
+                // the engine has no more output.
                 _ if conn.tls.is_some() => self.flush(key, now),
                 0 => {}
-                // An unbatched send reports why there is no room.
+                // Batch a small send only if all of it may be written. Otherwise the unbatched send
+                // below handles the blocked socket.
                 bytes @ 1..=SLOT if conn.share.send_room(bytes).is_ok_and(|room| room == bytes) => {
                     conn.sending = true;
                     calls.send(key, conn.socket(), |slot| gather(output, slot));
@@ -222,7 +228,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
                 self.engine.sent(id, now);
             }
             match done.result {
-                // The output did not fit the slot, or was sent in part: an unbatched send finds out why.
+                // If the output did not fit in the slot or was sent only partly, an unbatched send
+                // handles the rest.
                 Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {
                     if self.engine.output(id).is_some_and(|out| out.queued() > 0) {
                         self.flush(key, now);
@@ -234,8 +241,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         calls.clear();
     }
 
-    /// Sends what a blocked socket takes. The kernel reports room only when a third of its buffer is free, and until then
-    /// a slow peer would look like one that does not read.
+    /// Sends as much as a blocked socket accepts. The kernel reports writability only when a third
+    /// of the buffer is free, and until then a slow peer would look like a stalled peer.
     pub(super) fn top_up(&mut self, key: usize, now: Now) {
         let Some(conn) = self.conns.get_mut(key).filter(|conn| conn.write_blocked) else {
             return;
@@ -245,13 +252,14 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             conn.id,
         ) {
             (Sent::End, _) | (_, None) => self.drop_conn(key, now),
-            // Further output waits for the reactor, which stays armed.
+            // Further output waits for the reactor's writable event, which is still armed.
             (Sent::All, _) => {}
             (_, Some(id)) => self.engine.blocked(id, now),
         }
     }
 
-    /// Sends one connection's output. The rest is sent when there is room, or in the next turn.
+    /// Sends one connection's output. Any remainder is sent when the socket becomes writable, or in
+    /// the next loop iteration.
     pub(super) fn flush(&mut self, key: usize, now: Now) {
         let Some(conn) = self.conns.get_mut(key).filter(|conn| !conn.write_blocked) else {
             return;

@@ -1,4 +1,5 @@
-//! A broker's ports and listeners, as it publishes them in etcd: JSON, so that later versions can add to it.
+//! Encodes a broker's ports and listeners for the metadata store. The encoding is JSON, so that
+//! later versions can add fields.
 
 use std::sync::Arc;
 
@@ -30,7 +31,8 @@ pub(super) fn encode(topology: &Topology) -> Bytes {
     address.to_string().into()
 }
 
-/// A field that is missing or cannot be read stands for a port or a listener that is off.
+/// Decodes a member's addresses. A missing or invalid field means that the port or listener is
+/// disabled.
 pub(super) fn decode(member: &Member) -> Peer {
     let address: Value = serde_json::from_slice(&member.address).unwrap_or_default();
     let text = |name| {

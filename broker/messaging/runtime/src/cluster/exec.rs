@@ -1,6 +1,7 @@
-//! Replaces the program of a process whose other threads still run.
+//! Calls `execve` in a process whose other threads are still running.
 //!
-//! `Command::exec` first gives SIGPIPE its default action. A thread that then writes to a closed socket ends the process.
+//! `Command::exec` is unsuitable because it first resets SIGPIPE to its default action. A thread
+//! that then writes to a closed socket would kill the process.
 #![allow(unsafe_code)]
 
 use std::convert::Infallible;
@@ -9,7 +10,8 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 
-/// Runs `program` with the environment of this process, in which `variable` is 1. `arguments` begin with its name.
+/// Replaces the process with `program`, keeping the environment and setting `variable` to 1. The
+/// first of `arguments` is the program name.
 pub(super) fn exec(
     program: &Path,
     arguments: impl Iterator<Item = OsString>,
@@ -42,7 +44,7 @@ fn pointers(strings: &[CString]) -> Vec<*const c_char> {
 mod tests {
     use super::*;
 
-    /// The test runs itself in a child, which becomes a shell.
+    /// The test reruns itself in a child process, which then execs a shell.
     #[test]
     fn sigpipe_stays_ignored_through_an_exec() {
         if std::env::var_os("IS_CHILD").is_some() {

@@ -1,4 +1,5 @@
-//! The broker as its node sees it. Everything here runs on the node's thread.
+//! The broker's implementation of the cluster node's callbacks. All code here runs on the node's
+//! thread.
 
 use std::cell::Cell;
 use std::sync::mpsc::SyncSender;
@@ -21,11 +22,11 @@ use crate::hosts::Host;
 use crate::metadata::Subscribers;
 use crate::wal::AnyWal;
 
-/// Publishes the map of the cluster to the cores and to HTTP.
+/// Publishes the cluster map (members and shard owners) to the cores and the HTTP thread.
 pub(super) struct Maps {
     current: watch::Sender<Arc<ClusterMap>>,
     hosts: Vec<Arc<Host>>,
-    /// Is told of brokers that refuse connections.
+    /// The cluster node, which is notified of brokers that refuse connections.
     pub(super) node: OnceLock<Handle>,
 }
 
@@ -81,7 +82,7 @@ pub(super) struct NodeHost {
     subscribers: Arc<Subscribers>,
     limiter: Arc<MemoryLimiter>,
     account: Account,
-    /// Bytes of the journal that the limiter knows of.
+    /// The bytes of journal memory last reported to the memory limiter.
     held: Cell<u64>,
     joined: SyncSender<Result<(), String>>,
 }
@@ -112,7 +113,7 @@ impl NodeHost {
         }
     }
 
-    /// The core with the fewest shards.
+    /// Returns the host of the core with the fewest shards.
     fn emptiest(&self) -> Option<&Arc<Host>> {
         let routing = &self.routing;
         let is_on =
@@ -166,7 +167,7 @@ impl vela_cluster::Host for NodeHost {
 
     fn stuck_changed(&self, shards: &[u32]) {
         self.routing.set_stuck(shards);
-        // That wakes whatever waits for a shard.
+        // Republish the unchanged map to wake all requests that are waiting for a shard.
         self.maps.publish(ClusterMap::clone(&self.maps.now()));
     }
 
@@ -175,7 +176,7 @@ impl vela_cluster::Host for NodeHost {
     }
 
     fn joined(&self) {
-        // Nobody waits any more if the start has failed meanwhile.
+        // Sending fails only if the startup has already failed and is no longer waiting.
         drop(self.joined.try_send(Ok(())));
     }
 

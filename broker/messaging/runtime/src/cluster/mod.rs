@@ -1,4 +1,5 @@
-//! A broker as a member of a cluster: it has no data directory, and its node gives it shards and metadata.
+//! Runs a broker as a cluster member. It has no data directory, and gets its shards and metadata
+//! from its cluster node.
 
 mod address;
 mod exec;
@@ -36,33 +37,35 @@ use super::metadata::Subscribers;
 use super::shards::{idle_blocks, shard_config, share};
 use super::start::to_usize;
 
-/// Set for a process that has replaced a fenced one. It waits for etcd and the bucket for as long as it takes.
+/// The environment variable that is set when a fenced broker restarts itself. The new process waits
+/// indefinitely for the metadata store and the bucket.
 const REJOINING: &str = "_VELA_REJOINING";
-/// How long any other start waits for them.
+/// How long a normal startup waits for the metadata store and the bucket.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How often a start that waits looks for a signal.
+/// How often a waiting startup checks for a stop signal.
 const SIGNAL_CHECK: Duration = Duration::from_millis(50);
-/// Blocks are uploaded as segments within this time, milliseconds.
+/// Maximum time in milliseconds until committed blocks are uploaded as segments.
 const ROUND_MS: u64 = 30_000;
-/// Bytes of the journal in memory, at most. A take-over reads as many.
+/// Maximum journal memory in bytes. A takeover must read up to this amount.
 const HELD_MAX: u64 = 256 << 20;
-/// Bytes of a segment, at most.
+/// Maximum size of a segment in bytes.
 const SEGMENT_MAX: u64 = 4 << 20;
-/// Bytes of the cache of the bucket's files for consumers, at most. That for sorts and merges has a quarter.
+/// Maximum size in bytes of the bucket read cache for consumers. The cache for sorts and merges has
+/// a quarter of this size.
 const FILE_CACHE_MAX: u64 = 64 << 20;
-/// Bytes of a shard's index in memory, at most. It is in each checkpoint.
+/// Maximum size in bytes of a shard's in-memory index, which is stored in every checkpoint.
 const INDEX_MAX: usize = 1 << 20;
-/// Blocks of a shard that may be on their way into the journal.
+/// Maximum number of a shard's blocks that are submitted to the journal but not yet committed.
 const IN_FLIGHT: usize = 32;
 
-/// The cluster that the settings name.
+/// The configured cluster, as found or created at startup.
 pub(super) struct Found {
     settings: ClusterSettings,
     pub(super) record: ClusterRecord,
     pub(super) report: Report,
 }
 
-/// A broker's node.
+/// This broker's running cluster node.
 pub(super) struct Member {
     pub(super) http: vela_http::Cluster,
     joined: Receiver<Result<(), String>>,
@@ -76,13 +79,14 @@ fn is_asked_to_stop(stop: &UnixStream) -> bool {
     .is_ok_and(|ready| ready > 0)
 }
 
-/// Whether a start that has waited for some time goes on waiting.
+/// Returns a predicate that decides, from the time waited so far, whether the startup should keep
+/// waiting.
 fn waits(stop: &UnixStream) -> impl Fn(Duration) -> bool {
     let is_rejoining = std::env::var_os(REJOINING).is_some();
     move |time| (is_rejoining || time < PATIENCE) && !is_asked_to_stop(stop)
 }
 
-/// Refuses a broker whose settings would open or delete the cluster's data.
+/// Rejects a broker whose settings would expose or delete the cluster's data.
 pub(super) fn admit(
     settings: &Settings,
     profile: &Profile,
@@ -91,7 +95,7 @@ pub(super) fn admit(
     vela_cluster_io::admit(settings, profile, &waits(stop)).map_err(StartError::Cluster)
 }
 
-/// Reads the cluster's record, and makes the cluster if it is new.
+/// Reads the cluster's record, and creates the cluster if it does not exist.
 pub(super) fn find(
     settings: &Settings,
     cluster: ClusterSettings,
@@ -114,7 +118,8 @@ pub(super) fn find(
     })
 }
 
-/// The sizes of each shard. Shards come and go, so each may fill much of its core's cache, which has its own bound.
+/// Returns the size limits for each shard. The number of shards per core varies, so each shard may
+/// use much of its core's cache, which has its own limit.
 fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
     let (alone, cache) = (
         shard_config(settings, found.record.shards),
@@ -133,12 +138,14 @@ fn sizes(settings: &Settings, found: &Found, cores: u16) -> ShardConfig {
     }
 }
 
-/// Bytes that the shards of a core keep for reads, with its idle buffers, at most.
+/// Returns the maximum bytes that the shards of one core keep for reads, including the core's idle
+/// buffers.
 pub(super) fn cache_max(settings: &Settings, cores: u16) -> u64 {
     read_cache(settings, cores) * 3 / 2 / u64::from(cores) + idle_blocks(settings, cores) as u64
 }
 
-/// Threads for the bucket's files: one of each kind for every core, as far as the budget gives each a whole cache.
+/// Sizes the bucket read caches and worker threads: one thread of each kind per core, as long as
+/// the memory budget gives each thread a full cache.
 fn caches(settings: &Settings, cores: u16) -> Caches {
     let all = share(settings, 16, 1, 4 << 20, FILE_CACHE_MAX * u64::from(cores));
     let reads = all.min(to_usize(FILE_CACHE_MAX));
@@ -165,7 +172,8 @@ fn node_config(
         shards: found.record.shards,
         lease_ms: cluster.lease_ms,
         beat_ms: shard.beat_ms,
-        // A restore point lacks the last round, so rounds follow a short interval.
+        // A restore point lacks the blocks since the last upload round, so a short backup interval
+        // also shortens the round interval.
         round_ms: ROUND_MS.min(3000 * settings.backup_interval_seconds),
         held_bytes: share(settings, 4, 1, 4 << 20, HELD_MAX) as u64,
         segment_bytes: shard.segment_bytes as u64,
@@ -177,7 +185,7 @@ fn node_config(
 }
 
 impl Member {
-    /// Starts the node. It joins when the cores run.
+    /// Starts the cluster node, which finishes joining once the cores are running.
     pub(super) fn start(
         settings: &Settings,
         found: &Found,
@@ -230,7 +238,7 @@ impl Member {
         self.http.node.clone()
     }
 
-    /// Waits until the cores have the metadata and know the owners.
+    /// Waits until the cores have the metadata and know the shard owners.
     pub(super) fn wait_until_joined(&self, stop: &UnixStream) -> Result<(), StartError> {
         let text = loop {
             match self.joined.recv_timeout(SIGNAL_CHECK) {
@@ -245,7 +253,8 @@ impl Member {
         Err(StartError::Cluster(text))
     }
 
-    /// Hands all shards over. False if some were not; they are taken over when the lease has ended.
+    /// Hands all shards over to other brokers. Returns false if that failed for some shards, which
+    /// are then taken over after the lease expires.
     pub(super) fn leave(&self) -> bool {
         IS_LEAVING.store(true, Ordering::Relaxed);
         let outcome = futures_executor::block_on(self.http.node.leave());
@@ -255,7 +264,8 @@ impl Member {
     }
 }
 
-/// The process was asked to stop, so it must not start again.
+/// Set when the process has been asked to stop, so that it does not restart itself after being
+/// fenced.
 static IS_LEAVING: AtomicBool = AtomicBool::new(false);
 
 fn give_way() -> ! {
@@ -266,15 +276,16 @@ fn give_way() -> ! {
     std::process::exit(1)
 }
 
-/// Replaces the process with a new one. That closes every connection at once, and leaves no state of the shards that
-/// others serve now.
+/// Restarts the broker by replacing its process. This closes all connections at once, and discards
+/// all state of the shards that other brokers now serve.
 fn begin_again(cause: &str) -> ! {
     if IS_LEAVING.load(Ordering::Relaxed) {
         tracing::error!("this broker has lost its shards while it was stopping: {cause}");
         std::process::exit(1)
     }
     tracing::error!("this broker has lost its shards: {cause}. It starts again");
-    // The path, where it is still there, keeps the process's name.
+    // Prefer the executable's real path if it still exists, because that preserves the process
+    // name.
     let program = std::env::current_exe().ok().filter(|path| path.exists());
     let program = program.unwrap_or_else(|| PathBuf::from("/proc/self/exe"));
     let Err(error) = exec::exec(&program, std::env::args_os(), REJOINING);

@@ -7,30 +7,33 @@ use vela_codec::Sizes;
 use vela_limiter::{Account, MemoryLimiter};
 use vela_system::sockets::SocketBudget;
 
-/// See the module.
+/// The limiter, settings and counters for inbound memory, which all cores share.
 #[derive(Debug)]
 pub(crate) struct Intake {
     pub(crate) limiter: Arc<MemoryLimiter>,
     pub(crate) sockets: Arc<SocketBudget>,
-    /// Sizes of the receive buffer.
+    /// The size parameters of each core's receive buffer.
     pub(crate) sizes: Sizes,
-    /// Whether heavy connections stop before the others.
+    /// Whether connections that exceed their fair share of memory are paused before other
+    /// connections.
     pub(crate) fairness: bool,
     /// How long an unfinished frame may make no progress, in milliseconds.
     pub(crate) frame_timeout_ms: u64,
-    /// Connections that retain inbound bytes, over all cores.
+    /// The number of connections that retain inbound bytes, across all cores.
     pub(super) holders: AtomicUsize,
-    /// Connections closed because a frame stalled.
+    /// The number of connections closed because a frame stalled.
     pub(super) stood: AtomicU64,
-    /// Connections closed because others waited for the memory of a slow frame.
+    /// The number of connections closed because other connections were waiting for the memory of a
+    /// slow frame.
     pub(super) evicted: AtomicU64,
-    /// Times a frame began to arrive a few bytes at a time.
+    /// The number of frames that started to arrive only a few bytes at a time.
     pub(crate) trickles: AtomicU64,
-    /// Frames that did not wait for their publish rate, because memory was short.
+    /// The number of frames that bypassed their publish rate limit because memory was short.
     pub(crate) debts: AtomicU64,
-    /// Connections that are not read because of memory.
+    /// The number of connections whose reads are currently paused for lack of memory.
     pub(super) held: AtomicUsize,
-    /// Times a connection was held for lack of memory, and times such a hold ended, by a close or otherwise.
+    /// How often a connection was paused for lack of memory, and how often such a pause ended,
+    /// including by a close.
     pub(super) holds: AtomicU64,
     pub(super) releases: AtomicU64,
 }
@@ -60,7 +63,8 @@ impl Intake {
         }
     }
 
-    /// Connections closed because a frame stalled, and because others waited for its memory.
+    /// Returns the number of connections closed because a frame stalled, and the number closed
+    /// because other connections needed a slow frame's memory.
     pub(crate) fn closed(&self) -> (u64, u64) {
         (
             self.stood.load(Ordering::Relaxed),
@@ -68,12 +72,13 @@ impl Intake {
         )
     }
 
-    /// Connections that are not read because of memory.
+    /// Returns the number of connections whose reads are currently paused for lack of memory.
     pub(crate) fn held(&self) -> u64 {
         self.held.load(Ordering::Relaxed) as u64
     }
 
-    /// Times a connection was held for lack of memory, and times such a hold ended.
+    /// Returns how often a connection was paused for lack of memory, and how often such a pause
+    /// ended.
     pub(crate) fn holds(&self) -> (u64, u64) {
         (
             self.holds.load(Ordering::Relaxed),
@@ -99,7 +104,8 @@ impl Intake {
         self.releases.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A connection begins or ceases to retain inbound bytes.
+    /// Updates the count of connections that retain inbound bytes, when a connection starts or
+    /// stops retaining any.
     pub(super) fn count_holder(&self, retains: bool) {
         if retains {
             self.holders.fetch_add(1, Ordering::Relaxed);

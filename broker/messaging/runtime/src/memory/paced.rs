@@ -1,5 +1,7 @@
-//! Frames that wait for a publish rate. They leave memory only as fast as a tenant's policy allows, so they get a small
-//! part of it. Beyond that they go on at once, the rate keeps them as debt, and the rest stays in the sockets.
+//! Limits the memory of frames that wait for a publish rate limit. Such frames drain only as fast
+//! as a tenant's policy allows, so they get a small part of the memory. Beyond that part, they are
+//! passed on immediately and charged to the rate limiter as debt, and further input stays in the
+//! sockets.
 
 use vela_base::invariant::subtract;
 use vela_codec::Frame;
@@ -8,18 +10,22 @@ use super::{Inbound, Memory};
 use crate::conn::Conn;
 use crate::contract::{CoreEngine, Now, ReadRule};
 
-/// A connection that a rate holds is read until this many bytes are queued, so that its other commands are found.
+/// A rate-limited connection is read ahead until this many bytes are queued, so that its other
+/// commands, such as ACK and FLOW, are still seen.
 const READ_AHEAD: usize = 64 * 1024;
-/// The waiting frames of a core have one part in so many of its pools' size. Reading ahead stops at half of that.
+/// Rate-limited frames may use `1 / PARTS` of a core's pool size. Reading ahead stops at half of
+/// that.
 const PARTS: u64 = 4;
-/// What a waiting frame takes beside its bytes: its place in a queue that is half full, and its root.
+/// The memory overhead of a queued frame in bytes: its slot in a half-full queue, and its buffer
+/// header.
 const FRAME_COST: usize = 2 * size_of::<Frame>() + 64;
 
-/// One connection's part.
+/// The memory accounting of one connection's rate-limited frames.
 #[derive(Debug, Default)]
 pub(super) struct Paced {
     bytes: u32,
-    /// Frames have gone on as debt. Reading ahead would let more follow, and the rate would never bind.
+    /// Whether frames have bypassed the rate limit as debt. Reading ahead must then stop, or more
+    /// frames would follow and the limit would never take effect.
     in_debt: bool,
 }
 
@@ -28,14 +34,15 @@ impl Paced {
         self.bytes == 0
     }
 
-    /// The rate has released the connection. True if it was in debt.
+    /// Records that the rate limit no longer throttles the connection. Returns whether the
+    /// connection was in debt.
     pub(super) fn release(&mut self) -> bool {
         std::mem::take(&mut self.in_debt)
     }
 }
 
 impl Inbound {
-    /// The memory of the frames that have waited for a rate.
+    /// Returns the memory in bytes of the connection's frames that are waiting for a rate limit.
     pub(crate) fn paced_bytes(&self) -> usize {
         self.paced.bytes as usize
     }
@@ -46,12 +53,13 @@ impl Memory {
         self.paced > self.share / parts || self.intake.limiter.is_crowded()
     }
 
-    /// Whether a connection that a rate holds may be read beyond its unfinished frame.
+    /// Returns whether a rate-limited connection may be read beyond its incomplete frame.
     pub(super) fn reads_ahead(&self, conn: &Conn) -> bool {
         !conn.inbound.paced.in_debt && !self.paced_exceeds(2 * PARTS) && conn.queued() < READ_AHEAD
     }
 
-    /// Counts a connection's queue as waiting for a rate, or no longer.
+    /// Counts a connection's queued frames as rate-limited if `waits` is set, and removes them from
+    /// that count otherwise.
     pub(super) fn count_paced(&mut self, conn: &mut Conn, waits: bool) {
         let bytes = usize::from(waits) * (conn.queued_roots + conn.queue.len() * FRAME_COST);
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
@@ -60,7 +68,8 @@ impl Memory {
         self.paced += u64::from(bytes);
     }
 
-    /// Counts a connection's frames that wait for a rate, and hands them over if memory is short.
+    /// Accounts for a connection's rate-limited frames, and passes them to the engine anyway if
+    /// memory is short.
     #[inline]
     pub(crate) fn settle_paced(&mut self, conn: &mut Conn, engine: &mut impl CoreEngine, now: Now) {
         let has_any = !conn.queue.is_empty() || !conn.inbound.paced.is_empty();
@@ -70,7 +79,8 @@ impl Memory {
         let waits = engine.read_rule(id) == ReadRule::Ahead;
         self.count_paced(conn, waits);
         if waits && self.paced_exceeds(PARTS) {
-            // Any other hold ends by the broker's own work, and then the connection is fed again.
+            // Bypass only rate limits. Any other pause ends through the broker's own progress,
+            // which then resumes the connection.
             while engine.read_rule(id) == ReadRule::Ahead
                 && let Some(frame) = conn.pop_queued()
             {

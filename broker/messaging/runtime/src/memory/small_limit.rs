@@ -1,12 +1,13 @@
-//! The warning at startup about a limit of inbound memory that is too small.
+//! The startup warning for an inbound memory limit that is too small.
 
 use vela_codec::FRAME_PADDING;
 use vela_limiter::Mode;
 
 use super::CLASSES;
 
-/// The warning for a limit, in bytes, that single frames exceed. Whatever the limit, each core receives one frame of
-/// each class at a time, or such a frame could never be received; so that much may be retained.
+/// Returns a warning if `limit` (in bytes) is less than individual frames need. Regardless of the
+/// limit, each core admits one frame per size class at a time, since such frames could otherwise
+/// never be received. That much memory may therefore always be retained.
 pub(crate) fn small_limit(mode: Mode, limit: i64, cores: u16, max_message: u64) -> Option<String> {
     const MIB: u64 = 1 << 20;
     let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;

@@ -1,4 +1,4 @@
-//! The warning about a limit that single frames exceed.
+//! Tests the warning for an inbound memory limit that is less than individual frames need.
 
 use super::*;
 

@@ -13,35 +13,42 @@ use crate::reactor::Token;
 
 /// The period over which the rate of a frame is measured while other connections wait for its memory, in milliseconds.
 const PATIENCE_MS: u64 = 2000;
-/// How often evictions can halve the rate that a pool requires of its frames.
+/// Maximum number of times that evictions can halve the arrival rate that a pool requires of its
+/// frames.
 const HALVINGS: u8 = 4;
-/// The time between two scans, in milliseconds; the number of parts of a scan; and the least connections in a part.
+/// The interval between scans in milliseconds, the number of steps that a scan is split into, and
+/// the minimum number of connections per step.
 const WATCH_MS: u64 = 250;
 const WATCH_PARTS: usize = 10;
 const WATCH_LEAST: usize = 64;
 
-/// The scan of connections that have an unfinished frame, unsent output, or a hold. Other connections cost nothing.
+/// The periodic scan of connections that have an incomplete frame, unsent output, or paused reads.
+/// Other connections are not scanned.
 #[derive(Debug, Default)]
 pub(super) struct Watch {
-    /// Connections to check. One that no longer needs checking is removed when the scan reaches it.
+    /// The connections to check. A connection that no longer needs checking is removed when the
+    /// scan reaches it.
     list: VecDeque<Token>,
-    /// Connections left in this scan; when its next part is due, and when it began, in milliseconds.
+    /// The number of connections left in this scan, the time at which its next step is due, and its
+    /// start time, in milliseconds.
     left: usize,
     due_ms: u64,
     pass_ms: u64,
     /// Bytes of unfinished frames and of unsent output that this scan has found so far.
     seen: (u64, usize),
-    /// The same totals of the last complete scan.
+    /// The bytes of incomplete frames and of unsent output that the last complete scan found.
     unfinished: u64,
     pub(super) outbound: usize,
-    /// The payloads that this scan has counted; see [`Output::memory`].
+    /// The shared payloads that this scan has already counted. See [`Output::memory`].
     payloads: BTreeSet<usize>,
-    /// For each pool of authenticated connections: its evictions since it last completed a frame, up to [`HALVINGS`].
+    /// For each pool of authenticated connections, the number of evictions since it last completed
+    /// a frame, capped at [`HALVINGS`].
     evictions: [u8; UNAUTHENTICATED_POOL],
 }
 
 impl Watch {
-    /// A frame of this pool has arrived completely.
+    /// Records that a frame of `pool` has arrived completely, which resets the pool's eviction
+    /// count.
     pub(super) fn note_completed(&mut self, pool: u8) {
         if let Some(evictions) = self.evictions.get_mut(usize::from(pool)) {
             *evictions = 0;
@@ -49,7 +56,7 @@ impl Watch {
     }
 }
 
-/// Why an unfinished frame ends its connection.
+/// The reason why a connection is closed because of its incomplete frame.
 #[derive(Debug, Clone, Copy)]
 enum Lag {
     /// The frame made no progress for `frameTimeout`.
@@ -59,7 +66,8 @@ enum Lag {
 }
 
 impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
-    /// Adds a connection to the scan, where it stays until nothing of it is unfinished.
+    /// Adds a connection to the periodic scan, where it stays until it has no incomplete frame,
+    /// unsent output or pause.
     pub(crate) fn watch(&mut self, key: usize, now: Now) {
         let watch = &mut self.memory.watch;
         if let Some(conn) = self.conns.get_mut(key)
@@ -72,8 +80,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Adds up unsent output, and closes connections whose frame has stalled or whose peer has disconnected. Each call
-    /// checks a part of the connections, so that a large number does not delay the core.
+    /// Runs one step of the periodic scan: sums unsent output, and closes connections whose frame
+    /// has stalled or whose peer has disconnected. Each call checks only some connections, so that
+    /// many connections do not delay the core.
     pub(crate) fn watch_memory(&mut self, now: Now) {
         let watch = &mut self.memory.watch;
         if watch.list.is_empty() || now.ms < watch.due_ms {
@@ -106,7 +115,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             watch.due_ms = watch.pass_ms + WATCH_MS;
             watch.payloads.clear();
             let seen = std::mem::take(&mut watch.seen);
-            // Connections that were just closed hold nothing.
+            // If no connection is left to scan, the totals are zero, because the connections
+            // counted were just closed or drained.
             (watch.unfinished, watch.outbound) = match watch.list.is_empty() {
                 true => (0, 0),
                 false => seen,
@@ -114,7 +124,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         }
     }
 
-    /// Tries again what no event announces: memory for frames that wait for a rate, and a little room in a full socket.
+    /// Polls for conditions that no event signals: memory for rate-limited frames, and a little
+    /// space in a full socket.
     fn retry(&mut self, key: usize, now: Now) {
         let open = self.conns.get(key).filter(|it| it.state == State::Open);
         let Some(id) = open.and_then(|it| it.id) else {
@@ -127,7 +138,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
         self.top_up(key, now);
     }
 
-    /// Keeps a connection in the list if something of it is still unfinished.
+    /// Keeps a connection in the scan if it still has an incomplete frame, unsent output, or paused
+    /// reads.
     fn watch_on(&mut self, key: usize) {
         let Some(conn) = self.conns.get_mut(key) else {
             return;
@@ -188,7 +200,8 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
             if conn.decoder.is_between_frames() {
                 continue;
             }
-            // A peer that does not read its output causes the hold itself, and could keep a pool from others for ever.
+            // A peer that does not read its output causes its own pause. Keep checking its frame,
+            // or it could block a pool forever.
             let choked = stops && self.engine.is_choked(id);
             let is_read = !stops || rule == ReadRule::Ahead && claim.is_some();
             if mail_stuck || waits || !is_read && !choked {
@@ -259,8 +272,9 @@ impl<E: CoreEngine, S: Storage<E>> Core<E, S> {
 }
 
 impl Conn {
-    /// Whether a sign of life may have been missed although the connection is read ahead: in or after the unfinished
-    /// frame, after a queued frame that nothing may overtake, or in the socket while no more is read ahead.
+    /// Returns whether a keep-alive command may be hidden although the connection is read ahead. It
+    /// may be in or after the incomplete frame, behind a queued frame that cannot be overtaken, or
+    /// in the socket once reading ahead has stopped.
     fn may_hide_life<E: CoreEngine>(&self, engine: &E, memory: &Memory) -> bool {
         !self.decoder.is_between_frames()
             || engine.may_hide_life(&self.queue)
@@ -269,19 +283,21 @@ impl Conn {
 }
 
 impl Memory {
-    /// When the next part of the scan is due, in milliseconds.
+    /// Returns the time in milliseconds at which the next step of the scan is due.
     pub(crate) fn watch_due_ms(&self) -> Option<u64> {
         (!self.watch.list.is_empty()).then_some(self.watch.due_ms)
     }
 
-    /// Whether unfinished frames alone could keep the limiter from ever clearing.
+    /// Returns whether incomplete frames alone use enough memory to keep the limiter throttling
+    /// forever.
     fn is_pressed_by_frames(&self) -> bool {
         let policy = self.intake.limiter.state();
         let unfinished = self.watch.unfinished.saturating_mul(self.cores.into());
         policy.throttled && unfinished >= u64::try_from(policy.limit).unwrap_or(0) / 4
     }
 
-    /// Judges an unfinished frame of which nothing was read for `still_ms`.
+    /// Decides whether to close a connection whose incomplete frame has received no bytes for
+    /// `still_ms` milliseconds, and returns the reason.
     fn judge(
         &mut self,
         conn: &mut Conn,
@@ -291,7 +307,7 @@ impl Memory {
         now: Now,
     ) -> Option<Lag> {
         if conn.reading == Reading::Due && conn.has_unread() {
-            // The connection has bytes and waits for its turn.
+            // The connection has unread bytes and is only waiting for the core to read them.
             return None;
         }
         if still_ms >= self.intake.frame_timeout_ms {
@@ -303,7 +319,8 @@ impl Memory {
             .and_then(|claim| self.pools.get(usize::from(claim.pool)));
         let wanted = pressing || pool.is_some_and(|pool| pool.waiting() > 0);
         let (came, due) = self.shortfall(conn, wanted, now)?;
-        // Equally slow producers would evict each other forever. So while only their own tenant waits, each eviction lowers the rate.
+        // Equally slow producers would evict each other forever. So while only their own tenant is
+        // waiting, each eviction halves the required rate.
         let is_internal = !pressing && pool.is_some_and(|it| it.waiting_of(tenant) == it.waiting());
         if let Some(claim) = conn.inbound.claim.filter(|_| is_internal)
             && let Some(evictions) = self.watch.evictions.get_mut(usize::from(claim.pool))
@@ -316,8 +333,9 @@ impl Memory {
         Some(Lag::Slow)
     }
 
-    /// The bytes that came in the last period and those that were due, if a frame whose memory other connections need
-    /// arrives too slowly to fill that memory within `frameTimeout`.
+    /// Checks whether a frame whose memory other connections need arrives too slowly to fill that
+    /// memory within `frameTimeout`. If so, returns the bytes received and the bytes required in
+    /// the last period.
     fn shortfall(&self, conn: &mut Conn, wanted: bool, now: Now) -> Option<(u64, u64)> {
         let inbound = &mut conn.inbound;
         if !wanted {

@@ -1,4 +1,4 @@
-//! What other threads ring to end a core's sleep.
+//! The eventfd through which other threads wake a sleeping core.
 
 use rustix::event::{EventfdFlags, eventfd};
 use std::io;
@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::task::Wake;
 
-/// An eventfd.
+/// An eventfd that other threads signal to wake a sleeping core.
 #[derive(Debug)]
 pub(crate) struct Bell(OwnedFd);
 
@@ -16,15 +16,15 @@ impl Bell {
         Ok(Self(eventfd(0, flags)?))
     }
 
-    /// Ends the sleep, or the next one if the core is awake.
+    /// Wakes the core. If the core is awake, its next sleep returns immediately.
     pub(super) fn ring(&self) {
-        // The write fails only when the bell was rung 2^64 times without a reset.
+        // The write fails only if the eventfd was signaled 2^64 times without a reset.
         let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
     }
 
-    /// Resets the bell after it has ended a sleep.
+    /// Resets the eventfd after it has woken the core.
     pub(super) fn reset(&self) {
-        // The read fails only if the bell has been reset already.
+        // The read fails only if the eventfd has already been reset.
         let _ = rustix::io::read(&self.0, &mut [0_u8; 8]);
     }
 }

@@ -1,8 +1,9 @@
-//! A batch of short reads and writes, one for each of many sockets.
+//! A batch of short reads and writes on many sockets.
 //!
-//! Under light load a core serves all its connections at one tick, each with a few hundred bytes. So the bytes go
-//! through slots of memory that belongs to the batch: copying them costs little beside the call, no buffer of a
-//! connection has to stay pinned, and all calls can be handed to the kernel at once.
+//! Under light load, a core serves all its connections at one tick, each with a few hundred bytes.
+//! The bytes are therefore copied through fixed-size slots that the batch owns. The copy is cheap
+//! compared with the system call, no connection's buffer must stay pinned, and all calls can be
+//! submitted to the kernel at once.
 #![allow(unsafe_code)]
 
 use rustix::io::Errno;
@@ -10,24 +11,24 @@ use std::fmt;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use vela_base::invariant::{broken, invariant};
 
-/// Bytes of one call, at most.
+/// Maximum bytes per batched socket call, which is the size of its buffer slot.
 pub(crate) const SLOT: usize = 16 * 1024;
-/// Calls of a batch, at most.
+/// Maximum number of socket calls per batch.
 pub(super) const MOST: usize = 64;
 
-/// What a call does.
+/// The socket operation of a batched call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Receive,
     /// Receives, and leaves the bytes in the socket.
     Peek,
-    /// Takes bytes out of a TCP socket without copying them.
+    /// Removes bytes from a TCP socket without copying them.
     Discard,
     Send,
 }
 
 impl Operation {
-    /// The flags of its call.
+    /// Returns the `recv` or `send` flags for this operation.
     pub(super) fn flags(self) -> libc::c_int {
         let own = match self {
             Self::Receive | Self::Send => 0,
@@ -38,42 +39,43 @@ impl Operation {
     }
 }
 
-/// One call.
+/// One socket call in a batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Call {
     key: usize,
     pub(super) socket: RawFd,
     pub(super) operation: Operation,
-    /// Never more than [`SLOT`].
+    /// The number of bytes to transfer, at most [`SLOT`].
     pub(super) len: usize,
-    /// Bytes, or the negative number of an error, as the kernel says it.
+    /// The kernel's result: the number of bytes transferred, or a negative errno.
     pub(super) result: i32,
 }
 
-/// The result of one call.
+/// The result of one batched socket call.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Outcome<'a> {
     /// The connection's key.
     pub(crate) key: usize,
     pub(crate) operation: Operation,
-    /// Bytes that were to be read or sent.
+    /// The number of bytes requested to be read or sent.
     pub(crate) asked: usize,
-    /// Bytes that were read or sent, or the error.
+    /// The number of bytes that were read or sent, or the error.
     pub(crate) result: Result<usize, Errno>,
-    /// The bytes that were read or sent; they mean nothing if they were discarded.
+    /// The bytes that were read or sent. The content is meaningless for a discard.
     pub(crate) bytes: &'a [u8],
 }
 
-/// The batch. Filled by its user, carried out by the reactor, read by its user, cleared.
+/// A batch of socket calls. The caller fills it, the reactor executes it, and the caller then reads
+/// the results and clears it.
 #[derive(Default)]
 pub(crate) struct Calls {
     list: Vec<Call>,
-    /// A slot for each of [`MOST`] calls. The system gives memory to a page when it is first used.
+    /// One buffer slot for each of [`MOST`] calls. The kernel allocates each page on first use.
     memory: Vec<u8>,
 }
 
 impl Calls {
-    /// Whether the calls of one more connection, two at most, might not fit.
+    /// Returns whether the calls for one more connection (at most two) might not fit.
     pub(crate) fn is_full(&self) -> bool {
         self.list.len() + 2 > MOST
     }
@@ -82,7 +84,8 @@ impl Calls {
         self.list.is_empty()
     }
 
-    /// The slot of the next call. There is one: a full batch is carried out before it is added to.
+    /// Returns the buffer slot for the next call. A slot is always available, because a full batch
+    /// is executed before more calls are added.
     fn slot(&mut self) -> Option<&mut [u8]> {
         if self.memory.is_empty() {
             self.memory = vec![0; MOST * SLOT];
@@ -106,8 +109,9 @@ impl Calls {
         });
     }
 
-    /// Reads, peeks at or discards at most `len` bytes of the connection `key`, after the calls that were added before.
-    /// The socket has to stay open until the batch is carried out.
+    /// Adds a call that reads, peeks at or discards at most `len` bytes of connection `key`. Calls
+    /// run in the order in which they were added. The socket must stay open until the batch is
+    /// executed.
     pub(crate) fn receive(
         &mut self,
         key: usize,
@@ -120,8 +124,8 @@ impl Calls {
         }
     }
 
-    /// Sends what `fill` puts into the slot; `fill` returns the length. The socket has to stay open until the batch is
-    /// carried out.
+    /// Adds a call that sends the bytes that `fill` writes into the slot. `fill` returns their
+    /// length. The socket must stay open until the batch is executed.
     pub(crate) fn send(
         &mut self,
         key: usize,
@@ -134,7 +138,7 @@ impl Calls {
         }
     }
 
-    /// The result of each call.
+    /// Returns the result of each call in the batch.
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = Outcome<'_>> {
         self.list
             .iter()
@@ -158,18 +162,19 @@ impl Calls {
         self.list.clear();
     }
 
-    /// The calls, and where the first slot begins; the others follow.
+    /// Returns the calls, and a pointer to the start of their contiguous buffer slots.
     pub(super) fn parts(&mut self) -> (&mut [Call], *mut u8) {
         (&mut self.list, self.memory.as_mut_ptr())
     }
 
-    /// Carries out the batch with one system call for each call.
+    /// Executes the batch with one system call per entry.
     pub(super) fn carry_out(&mut self) {
         for (call, slot) in self.list.iter_mut().zip(self.memory.chunks_exact_mut(SLOT)) {
             let flags = call.operation.flags();
             let done = loop {
-                // SAFETY: the batch owns the slot, which is at least `len` bytes long. A closed descriptor would fail,
-                // or reach another connection's socket, which is why [`Calls::receive`] asks for open ones.
+                // SAFETY: the batch owns the slot, which is at least `len` bytes long. A closed
+                // descriptor would fail or refer to another connection's socket, which is why
+                // [`Calls::receive`] requires open sockets.
                 let done = unsafe {
                     match call.operation {
                         Operation::Receive | Operation::Peek | Operation::Discard => {

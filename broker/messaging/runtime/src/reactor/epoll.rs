@@ -1,4 +1,5 @@
-//! Where io_uring is forbidden: epoll for readiness, a system call for everything else.
+//! The fallback reactor for systems without io_uring: epoll for readiness, and plain system calls
+//! for all I/O.
 
 use super::{Bell, FileWrite, Ready, Token};
 use rustix::buffer::spare_capacity;
@@ -11,16 +12,16 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Events taken at once.
+/// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 256;
-/// No connection has this key.
+/// The epoll data value of the wakeup eventfd. No connection has this key.
 const BELL: u64 = u64::MAX;
 
 /// The armed directions of a socket. Closing the descriptor removes its registration.
 #[derive(Debug, Clone, Copy, Default)]
 struct Armed {
     incarnation: u32,
-    /// The socket is registered with epoll.
+    /// Whether the socket is registered with epoll.
     known: bool,
     read: bool,
     write: bool,
@@ -29,10 +30,10 @@ struct Armed {
 pub(crate) struct Epoll {
     epoll: OwnedFd,
     bell: Arc<Bell>,
-    /// By the key of the connection.
+    /// The armed directions of each socket, indexed by connection key.
     armed: Vec<Armed>,
     events: Vec<Event>,
-    /// Events for operations that failed: the caller's next attempt gets the error.
+    /// Synthetic events for operations that failed, so that the caller retries and sees the error.
     failed: Vec<Ready>,
 }
 
@@ -99,7 +100,8 @@ impl Epoll {
         let flags = flags(*armed);
         if !std::mem::replace(&mut armed.known, true) {
             match epoll::add(&self.epoll, socket, data, flags) {
-                // The connection has been on this core before.
+                // The socket is still registered, because the connection has been on this core
+                // before.
                 Err(Errno::EXIST) => {}
                 result => return result,
             }
@@ -114,7 +116,8 @@ impl Epoll {
             false => Some(Duration::ZERO),
         };
         if time != Some(Duration::ZERO) {
-            // epoll_wait counts in milliseconds.
+            // Sleep in `poll` for a sub-millisecond timeout, because `epoll_wait` only has
+            // millisecond resolution.
             let time = time.map(|time| Timespec {
                 tv_sec: i64::try_from(time.as_secs()).unwrap_or(i64::MAX),
                 tv_nsec: i64::from(time.subsec_nanos()),
@@ -125,7 +128,8 @@ impl Epoll {
             }
         }
         let mut events = std::mem::take(&mut self.events);
-        // The wait fails only if a signal arrived, and the next one finds the same events.
+        // The wait fails only if interrupted by a signal, and the next wait returns the same
+        // events.
         let _ = epoll::wait(
             &self.epoll,
             spare_capacity(&mut events),
@@ -140,8 +144,8 @@ impl Epoll {
         self.events = events;
     }
 
-    /// A one-shot event disarms both directions, so both are reported. A needless attempt is harmless, and arms the
-    /// socket again.
+    /// Reports both armed directions, because a one-shot event disarms both. A spurious read or
+    /// write attempt is harmless, and arms the socket again.
     fn report(&mut self, token: Token, ready: &mut Vec<Ready>) {
         let armed = self.armed.get_mut(token.key as usize);
         let Some(armed) = armed.filter(|armed| armed.incarnation == token.incarnation) else {

@@ -1,8 +1,9 @@
-//! One core's interface to the kernel: the calls on its sockets, readiness, and its sleep.
+//! One core's interface to the kernel: socket I/O, readiness notification, and sleeping.
 //!
-//! There are two implementations: [`Ring`] (io_uring) and, where that is forbidden or too old, [`Epoll`]. Both can
-//! *arm* a socket to report once that it is readable or writable, carry out a batch of non-blocking [`Calls`], and
-//! sleep until an armed socket is ready, the [`Bell`] is rung or the time is over.
+//! There are two implementations: [`Ring`] (io_uring), and [`Epoll`] for systems where io_uring is
+//! forbidden or too old. Both can *arm* a socket for a one-shot readable or writable notification,
+//! execute a batch of non-blocking [`Calls`], and sleep until an armed socket is ready, the
+//! [`Bell`] is signaled, or a timeout expires.
 
 mod bell;
 mod calls;
@@ -19,20 +20,21 @@ use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The implementation that the cores use.
+/// The reactor implementation that the cores use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// io_uring.
     Uring,
-    /// epoll and plain calls.
+    /// epoll with plain system calls.
     Epoll,
 }
 
-/// A socket as the reactor knows it: the key of its connection, and which use of that key it is.
+/// The reactor's id for a socket: the connection's key, and a generation that distinguishes reuses
+/// of that key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Token {
     pub(super) key: u32,
-    /// Counts up, modulo 2^28.
+    /// The generation of the key, which increases modulo 2^28.
     pub(super) incarnation: u32,
 }
 
@@ -41,7 +43,8 @@ impl Token {
 
     pub(super) fn new(key: usize, incarnation: u32) -> Self {
         Self {
-            // A core has fewer connections than the process may have open files.
+            // The key always fits, because a core has fewer connections than the process's open
+            // file limit.
             key: u32::try_from(key).unwrap_or(u32::MAX),
             incarnation: incarnation % Self::INCARNATIONS,
         }
@@ -51,7 +54,7 @@ impl Token {
         u64::from(self.incarnation) << 32 | u64::from(self.key)
     }
 
-    /// Bits above those of [`to_bits`](Self::to_bits) do not matter.
+    /// Decodes a token from [`to_bits`](Self::to_bits), ignoring any higher bits.
     #[allow(clippy::cast_possible_truncation)]
     fn from_bits(bits: u64) -> Self {
         Self {
@@ -61,25 +64,26 @@ impl Token {
     }
 }
 
-/// What an armed socket is ready for. It is not armed any more.
+/// An event from the reactor. A readiness event disarms that direction of the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ready {
     /// The socket is readable, or closed.
     Read(Token),
     /// The socket is writable, or closed.
     Write(Token),
-    /// Not a socket: a block of the log was written.
+    /// The write of a log block has completed.
     Wrote {
         /// The block's shard.
         shard: u32,
-        /// The block's number.
+        /// The block's sequence number.
         seq: u64,
-        /// Whether the whole block is synced, or the kernel's error number.
+        /// Whether the whole block was written and synced, or the kernel's errno.
         result: Result<bool, i32>,
     },
 }
 
-/// See the module.
+/// One core's interface to the kernel for socket I/O, readiness and sleeping, using io_uring or
+/// epoll.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant)] // There is one per core.
 pub(super) enum Reactor {
@@ -91,7 +95,7 @@ impl Reactor {
     /// Creates a reactor for the calling thread.
     ///
     /// # Errors
-    /// If the kernel refuses.
+    /// Fails if the kernel cannot create the io_uring, epoll or eventfd instance.
     pub(super) fn new(kind: Kind) -> io::Result<Self> {
         let bell = Arc::new(Bell::new()?);
         match kind {
@@ -100,7 +104,7 @@ impl Reactor {
         }
     }
 
-    /// Ends a sleep from any thread.
+    /// Returns the handle with which any thread can wake this reactor.
     pub(super) fn bell(&self) -> Arc<Bell> {
         match self {
             Self::Ring(ring) => ring.bell(),
@@ -108,7 +112,7 @@ impl Reactor {
         }
     }
 
-    /// Reports once that the socket is readable.
+    /// Requests a one-shot event for when the socket is readable.
     pub(super) fn arm_read(&mut self, token: Token, socket: BorrowedFd<'_>) {
         match self {
             Self::Ring(ring) => ring.arm_read(token, socket),
@@ -116,7 +120,7 @@ impl Reactor {
         }
     }
 
-    /// Reports once that the socket is writable.
+    /// Requests a one-shot event for when the socket is writable.
     pub(super) fn arm_write(&mut self, token: Token, socket: BorrowedFd<'_>) {
         match self {
             Self::Ring(ring) => ring.arm_write(token, socket),
@@ -124,23 +128,24 @@ impl Reactor {
         }
     }
 
-    /// Writes a block of the log of `shard`; answered by [`Ready::Wrote`].
+    /// Queues the write of a log block of `shard`. Completion is reported as [`Ready::Wrote`].
     pub(super) fn write(&mut self, shard: u32, write: FileWrite) {
         match self {
             Self::Ring(ring) => ring.write(shard, write),
-            // Logs hand out no writes to a core without a ring. If one does, the write is reported as not done.
+            // Logs never pass writes to a core without io_uring. If that happens anyway, the write
+            // is reported as not done.
             Self::Epoll(epoll) => epoll.refuse(shard, &write),
         }
     }
 
-    /// Begins the writes now, not with the next batch or sleep.
+    /// Submits the queued log writes now instead of with the next batch or sleep.
     pub(super) fn submit(&mut self) {
         if let Self::Ring(ring) = self {
             ring.submit();
         }
     }
 
-    /// Carries out all calls. None waits for its peer.
+    /// Executes all socket calls in the batch. No call blocks.
     pub(super) fn carry_out(&mut self, calls: &mut Calls) {
         match self {
             Self::Ring(ring) => ring.carry_out(calls),
@@ -148,8 +153,8 @@ impl Reactor {
         }
     }
 
-    /// Sleeps until an armed socket is ready, the bell is rung or the time is over (`None`: no limit). Appends the
-    /// events to `ready`.
+    /// Sleeps until an armed socket is ready, another thread wakes the reactor, or `time` has
+    /// passed (`None` means no timeout). Appends the events to `ready`.
     pub(super) fn wait(&mut self, time: Option<Duration>, ready: &mut Vec<Ready>) {
         match self {
             Self::Ring(ring) => ring.wait(time, ready),

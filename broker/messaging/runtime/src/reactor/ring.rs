@@ -1,7 +1,8 @@
-//! io_uring: one enter carries out a batch, another submits what is armed and sleeps.
+//! The io_uring reactor. One `io_uring_enter` call executes a batch of socket calls, and another
+//! submits the armed polls and sleeps.
 //!
-//! No memory is freed while the kernel uses it: a batch is complete when [`Ring::carry_out`] returns, a block is kept
-//! until its write completes, and polls reference no memory.
+//! No memory is freed while the kernel uses it: a batch is complete when [`Ring::carry_out`]
+//! returns, a block is kept until its write completes, and polls reference no memory.
 #![allow(unsafe_code)]
 
 use super::calls::{Call, Calls, Operation, SLOT};
@@ -16,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use vela_base::invariant::broken;
 
-/// Entries of the submission queue. What does not fit goes to the kernel earlier.
+/// Size of the submission queue. When the queue is full, its entries are submitted early.
 const ENTRIES: u32 = 256;
 /// How long to wait when the kernel has no memory for a request.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// The kind of a completion: the highest bits of its `user_data`.
+/// The mask for the highest bits of `user_data`, which encode the kind of a completion.
 const KIND: u64 = 0xf << 60;
 const READ: u64 = 1 << 60;
 const WRITE: u64 = 2 << 60;
@@ -35,24 +36,28 @@ pub(crate) struct Ring {
     bell_armed: bool,
     /// Keeps sleep from being accounted as iowait, where the kernel supports that.
     flags: EnterFlags,
-    /// Blocks that are being written, each with its shard. The kernel reads their memory.
+    /// The log blocks being written, each with its shard. They are kept alive here while the kernel
+    /// reads their memory.
     writes: Slab<(u32, FileWrite)>,
-    /// Events that arrived while a batch was carried out.
+    /// Events that arrived while a batch of socket calls was executing.
     early: Vec<Ready>,
-    /// Completions that were taken to make room while requests were pushed: at most one for each request.
+    /// Completions that were drained early to make space for new submissions. There is at most one
+    /// per request.
     overflow: Vec<cqueue::Entry>,
 }
 
 impl Ring {
+    /// Creates the ring.
+    ///
     /// # Errors
-    /// If the kernel has no io_uring (with timeouts, so before 5.11), or forbids it.
+    /// Fails if the kernel forbids io_uring or lacks timeout support for it (before Linux 5.11).
     pub(super) fn new(bell: Arc<Bell>) -> io::Result<Self> {
         let ring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
             .setup_submit_all()
             .build(ENTRIES)
-            // Before Linux 6.1.
+            // Kernels before Linux 6.1 lack these setup flags.
             .or_else(|_| IoUring::new(ENTRIES))?;
         let params = ring.params();
         if !params.is_feature_ext_arg() {
@@ -111,18 +116,21 @@ impl Ring {
         }
     }
 
+    /// Pushes an entry onto the submission queue, submitting earlier entries if the queue is full.
+    ///
     /// # Safety
-    /// What the entry points to has to live until its completion.
+    /// The memory that the entry points to must stay valid until its completion.
     unsafe fn push(&mut self, entry: &squeue::Entry) {
         // SAFETY: as promised by the caller.
         while unsafe { self.ring.submission().push(entry) }.is_err() {
-            // Before Linux 5.15 the kernel takes no request (EBUSY) while the completion queue overflows.
+            // Drain the completions first: before Linux 5.15, the kernel rejects submissions with
+            // EBUSY while the completion queue overflows.
             self.overflow.extend(self.ring.completion());
             self.enter(0, None);
         }
     }
 
-    /// Submits what was pushed, and waits for so many completions, or until the time is over.
+    /// Submits the queued entries, and waits for `want` completions or until the timeout expires.
     fn enter(&mut self, want: usize, time: Option<Duration>) {
         let time = time.map(|time| {
             Timespec::new()
@@ -139,19 +147,23 @@ impl Ring {
             .submitter()
             .submit_with_args_and_flags(want, &args, flags);
         match entered.as_ref().map_err(io::Error::raw_os_error) {
-            // Out of memory for requests: they stay where they are until the next enter.
+            // The kernel has no memory for the requests. They stay queued until the next
+            // `io_uring_enter`.
             Err(Some(libc::EAGAIN | libc::ENOMEM)) => std::thread::sleep(PAUSE),
-            // The time is over, a signal came, or completions have to be taken first.
+            // These errors are normal: the timeout expired, a signal arrived, or completions must
+            // be drained first.
             Ok(_) | Err(Some(libc::ETIME | libc::EINTR | libc::EBUSY)) => {}
             Err(_) => {
-                // A ring that worked refuses no valid call; without it a core can do nothing.
+                // A working ring never rejects a valid call, and the core cannot work without the
+                // ring, so log and retry.
                 tracing::error!("io_uring_enter failed: {entered:?}");
                 std::thread::sleep(PAUSE);
             }
         }
     }
 
-    /// Takes all completions: events, and results of `calls`, whose number is returned.
+    /// Drains all completions, collecting events and storing the results of `calls`. Returns the
+    /// number of completed calls.
     fn reap(&mut self, calls: &mut [Call]) -> usize {
         let mut done = 0;
         for completion in self.overflow.drain(..).chain(self.ring.completion()) {
@@ -211,7 +223,8 @@ impl Ring {
             left -= self.reap(calls);
         }
         while left > 0 {
-            // The calls do not wait for their peers, so each is done when it is submitted, before the next begins.
+            // The calls are non-blocking, so each completes on submission, before the next call
+            // starts.
             self.enter(left, None);
             left -= self.reap(calls);
         }

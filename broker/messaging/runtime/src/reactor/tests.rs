@@ -1,4 +1,4 @@
-//! Both reactors do the same.
+//! Tests that the io_uring and epoll reactors behave identically.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 
 use super::*;
@@ -76,7 +76,7 @@ fn an_armed_socket_is_told_once_for_each_time_it_was_armed() {
         assert_eq!(ready(&mut reactor, SOON), [Ready::Read(token)]);
         reactor.arm_write(token, ours.as_fd());
         assert_eq!(ready(&mut reactor, SOON), [Ready::Write(token)]);
-        // The end counts as something to read.
+        // End of stream counts as readable.
         (&ours).read_exact(&mut [0]).unwrap();
         reactor.arm_read(token, ours.as_fd());
         drop(theirs);

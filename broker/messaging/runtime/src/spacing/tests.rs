@@ -1,4 +1,4 @@
-//! [`Spacing`] and the cores' [`Pace`] against modelled devices, in virtual time.
+//! Tests [`Spacing`] and the cores' [`Pace`] against simulated disks, in virtual time.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 
 use super::super::pace::Pace;
@@ -7,15 +7,16 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 const SECOND: u64 = 1_000_000;
-/// The resolution of the model. The open load sends one message in each step on average.
+/// The time resolution of the simulation. The open-loop load sends one message per step on average.
 const STEP_US: u64 = 100;
 const WRITE_US: u64 = 200;
 
-/// Returns when a write ends that begins at the given time.
+/// A simulated disk: maps the start time of a write to its completion time.
 trait Device: FnMut(u64) -> u64 {}
 impl<F: FnMut(u64) -> u64> Device for F {}
 
-/// Takes so many writes in each period, and makes the others wait for the next.
+/// Simulates a disk that accepts `writes` writes per period, and delays further writes to the next
+/// period.
 fn quota(writes: u64, period_us: u64) -> impl Device + Clone {
     let mut next = 0;
     move |now: u64| {
@@ -24,7 +25,8 @@ fn quota(writes: u64, period_us: u64) -> impl Device + Clone {
     }
 }
 
-/// Gains `rate` tokens a second, and holds `size` at most.
+/// Simulates a disk with a token bucket that gains `rate` tokens per second and holds at most
+/// `size`.
 fn token_bucket(rate: u64, size: u64) -> impl Device + Clone {
     let mut full_at = 0;
     move |now: u64| {
@@ -33,7 +35,8 @@ fn token_bucket(rate: u64, size: u64) -> impl Device + Clone {
     }
 }
 
-/// Stands still in one of so many spans of 20 ms, whatever is written.
+/// Simulates a disk that stalls in one of every `one_in` intervals of 20 ms, regardless of the
+/// load.
 fn stalling(one_in: u64) -> impl Device + Clone {
     move |now: u64| match random(now / 20_000) % one_in {
         0 => now.next_multiple_of(20_000) + WRITE_US,
@@ -41,7 +44,7 @@ fn stalling(one_in: u64) -> impl Device + Clone {
     }
 }
 
-/// SplitMix64.
+/// Returns a pseudorandom number for `n`, using SplitMix64.
 fn random(n: u64) -> u64 {
     let n = (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let n = (n ^ (n >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -49,12 +52,12 @@ fn random(n: u64) -> u64 {
     n ^ (n >> 31)
 }
 
-/// Has two writes in flight at most. A message is the time at which it was sent.
+/// A simulated log with at most two writes in flight. Each message is represented by its send time.
 #[derive(Default, Clone)]
 struct Log {
     messages: VecDeque<u64>,
     unwritten: usize,
-    /// Start, end and number of messages.
+    /// The in-flight writes, each with its start time, end time and number of messages.
     writes: VecDeque<(u64, u64, usize)>,
 }
 
@@ -68,7 +71,8 @@ struct Outcome {
 struct Model {
     cores: usize,
     shards: usize,
-    /// One producer that waits for each receipt, instead of 10,000 messages a second.
+    /// Whether the load is one producer that waits for each receipt, instead of 10,000 messages per
+    /// second.
     synchronous: bool,
     measured_seconds: Range<u64>,
 }
@@ -136,8 +140,8 @@ impl Model {
         Outcome { messages, p50, p99 }
     }
 
-    /// Checks that the device gives a tick of 0 a tail, and that spacing removes it. Returns the p50 in percent of the
-    /// default tick's.
+    /// Checks that the disk causes a high tail latency with a tick of 0, and that stretching the
+    /// tick removes it. Returns the p50 latency as a percentage of the default tick's p50.
     fn loses_its_tail(&self, device: impl Device + Clone) -> u64 {
         let brief = Self {
             measured_seconds: 2..4,
@@ -233,7 +237,7 @@ fn stalls_at_the_default_tick_do_not_excuse_much_longer_ones() {
         spacing.record(WRITE_US + period % 2 * stall_us, period * 100_000);
         spacing.tick_us() < 750
     });
-    // Those of the start.
+    // A tick that is too short is allowed only in the first periods.
     assert!(too_short.count() <= 25);
 }
 

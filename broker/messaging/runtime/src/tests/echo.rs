@@ -1,4 +1,5 @@
-//! An engine that answers frames by their first command byte, and a harness that runs it.
+//! A test engine that responds to each frame according to its first command byte, and a harness
+//! that runs the engine.
 
 use crate::connection_limits::Limits;
 use crate::contract::*;
@@ -22,26 +23,26 @@ use vela_config::Settings;
 use vela_engine::Counters;
 use vela_limiter::{BufferMemory, MemoryLimiter, Mode};
 
-/// Largest frame.
+/// The maximum frame size in bytes.
 pub(super) const MAX_FRAME: usize = 5 * 1024 * 1024 + 10 * 1024;
 
-/// Answers the frame.
+/// The test command that echoes the frame.
 pub(super) const ECHO: u8 = b'e';
-/// Sends the frame round all other cores before it is answered.
+/// The test command that routes the frame through all other cores before echoing it.
 pub(super) const ROUND: u8 = b'r';
-/// Answers, and wants no frames for 20 ms.
+/// The test command that echoes the frame, and then pauses the connection for 20 ms.
 pub(super) const HOLD: u8 = b'h';
-/// Answers and closes.
+/// The test command that echoes the frame, and then closes the connection.
 pub(super) const CLOSE: u8 = b'c';
-/// Answers with so many MiB as the second command byte says.
+/// The test command that responds with the number of MiB given in the second command byte.
 pub(super) const MUCH: u8 = b'm';
-/// Blocks the core for so many tenths of a second.
+/// The test command that blocks the core until `STALL_ENDS` is set, or for at most `LIMIT`.
 pub(super) const STALL: u8 = b's';
 
-/// Ends the one stall there is.
+/// Setting this flag unblocks the core that is executing `STALL`.
 pub(super) static STALL_ENDS: AtomicBool = AtomicBool::new(false);
 
-/// The time limit for anything that must happen, however slow the machine is.
+/// The timeout for events that must happen, generous enough for slow machines.
 pub(super) const LIMIT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -96,7 +97,7 @@ pub(super) struct Echo {
     network: NetworkEffects<Traveller>,
     holds: BTreeMap<u64, Vec<ConnId>>,
     pub(super) frames: u64,
-    /// The number of frames received, at each send of output.
+    /// For each send of output, the number of frames received up to then.
     pub(super) frames_when_sent: Vec<u64>,
 }
 
@@ -310,7 +311,7 @@ impl<E> Storage<E> for NoStorage {
     fn close(&mut self) {}
 }
 
-/// The reactor of the cores under test: io_uring, unless the environment turns it off.
+/// Returns the reactor for the cores under test: io_uring, unless `VELA_IO_URING` is `off`.
 fn kind() -> Kind {
     match std::env::var("VELA_IO_URING").as_deref() {
         Ok("off") => Kind::Epoll,
@@ -318,10 +319,10 @@ fn kind() -> Kind {
     }
 }
 
-/// A running broker that echoes.
+/// A running test broker with the echo engine.
 pub(super) type Server = Running<Traveller>;
 
-/// A running broker.
+/// A running test broker.
 pub(super) struct Running<M> {
     pub(super) addr: SocketAddr,
     pub(super) core_addrs: Vec<SocketAddr>,
@@ -332,12 +333,14 @@ pub(super) struct Running<M> {
 }
 
 impl Server {
-    /// `cores` may be more than there are CPUs: several then share one.
+    /// Starts an echo broker. `cores` may exceed the number of CPUs, in which case several cores
+    /// share a CPU.
     pub(super) fn start(cores: u16, tick_us: u64) -> Self {
         Self::with(cores, tick_us, Self::intake(Mode::Tracking, 0, 30_000))
     }
 
-    /// The memory of a server: mode and limit in bytes, time for an unfinished frame in milliseconds.
+    /// Creates a server's inbound memory settings from the limiter mode, the limit in bytes, and
+    /// the frame timeout in milliseconds.
     pub(super) fn intake(mode: Mode, limit: i64, frame_timeout_ms: u64) -> Arc<Intake> {
         let memory = Arc::new(BufferMemory::new(0));
         let limiter = Arc::new(MemoryLimiter::new(mode, limit, memory));
@@ -359,7 +362,7 @@ impl Server {
 }
 
 impl<M: Send + 'static> Running<M> {
-    /// With the engines and storages that `parts` makes.
+    /// Starts a test broker with the engines and storages that `parts` creates.
     pub(super) fn of<E, S, F>(cores: u16, tick_us: u64, intake: Arc<Intake>, parts: F) -> Self
     where
         E: CoreEngine<Message = M>,
@@ -418,12 +421,12 @@ impl<M: Send + 'static> Running<M> {
         Client::to(self.addr)
     }
 
-    /// Bytes that inbound frames keep alive.
+    /// Returns the bytes of memory that inbound frames keep alive.
     pub(super) fn retained(&self) -> u64 {
         self.intake.limiter.retained()
     }
 
-    /// Connections over all cores.
+    /// Returns the total number of connections on all cores.
     pub(super) fn connections(&self) -> u64 {
         (0..self.threads.post.cores())
             .map(|core| self.threads.post.connections(core))
@@ -446,7 +449,7 @@ pub(super) fn encode(command: &[u8], rest: &[u8]) -> Bytes {
     bytes.freeze()
 }
 
-/// A blocking client with a time limit on everything.
+/// A blocking test client with a timeout on every operation.
 pub(super) struct Client(pub(super) TcpStream);
 
 impl Client {
@@ -462,7 +465,7 @@ impl Client {
         self.0.write_all(&encode(&[kind, 0], rest)).unwrap();
     }
 
-    /// The next frame's command and rest.
+    /// Receives the next frame, and returns its command and its remaining bytes.
     pub(super) fn receive(&mut self) -> (Vec<u8>, Vec<u8>) {
         let mut size = [0; 4];
         self.0.read_exact(&mut size).expect("an answer in time");

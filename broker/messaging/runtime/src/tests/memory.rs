@@ -1,6 +1,7 @@
-//! Memory holds combined with every other hold, on real sockets, decoders and cores. The test controls the engine:
-//! frames name the holds that they cause, and the test ends holds and releases the frames that the engine keeps (as a
-//! broker keeps a publish on its way to another core).
+//! Tests memory backpressure in combination with every other reason to pause (hold) a connection,
+//! on real sockets, decoders and cores. The test controls the engine: each frame specifies the
+//! holds that it causes, and the test ends the holds and releases the frames that the engine
+//! retains. A real broker retains a publish in the same way while sending it to another core.
 
 use super::echo::*;
 use super::network::eventually;
@@ -14,32 +15,34 @@ use std::time::{Duration, Instant};
 use vela_codec::Frame;
 use vela_limiter::{HoldCounts, Mode, Reason, Throttle};
 
-/// The engine keeps the frame; the second command byte is the reason that it holds the connection for, or `NONE`.
+/// The test command that makes the engine retain the frame. The second command byte is the reason
+/// for pausing the connection, or `NONE`.
 const KEEP: u8 = b'k';
-/// The same, with two holds.
+/// Like `KEEP`, but pauses the connection twice for that reason.
 const TWICE: u8 = b't';
-/// The frame is forgotten, and the connection closed.
+/// The test command that drops the frame and closes the connection.
 const END: u8 = b'e';
-/// Nothing passes the frame.
+/// The test command for a frame that no later frame may overtake.
 const HIDE: u8 = b'h';
 const NONE: u8 = 99;
 
-/// Large enough that two of them fill the receive buffer's first size and are not worth copying out of it.
+/// Frame sizes that together fill the initial receive buffer, and are too large to be worth copying
+/// out of it.
 const A: usize = 7_900;
 const B: usize = 8_250;
 const ROOT: u64 = 16_384;
 
 #[derive(Default)]
 struct Script {
-    /// First bytes of the payloads of delivered frames.
+    /// The first payload byte of each delivered frame.
     delivered: Vec<u8>,
     kept: VecDeque<Frame>,
     holds: Vec<Reason>,
     releases: Vec<Reason>,
     close: bool,
-    /// A connection that only a rate holds is read ahead.
+    /// Whether a connection that is paused only by a rate limit is read ahead.
     ahead: bool,
-    /// Bytes that wait, and excuses, by connection.
+    /// Per connection: the queued bytes, and how often its keep-alive timeout was excused.
     queued: BTreeMap<u32, usize>,
     excused: BTreeMap<u32, u64>,
 }
@@ -150,7 +153,7 @@ impl CoreEngine for Told {
             slot: slot as u32,
             generation: 1,
         };
-        // The first connection is the one that is held.
+        // The scripted holds always apply to the first connection.
         for reason in std::mem::take(&mut script.holds) {
             let throttle = self.peers[0].as_mut().unwrap();
             throttle.hold(reason, &mut self.counts);
@@ -207,7 +210,7 @@ impl Stage {
         Self { server, script }
     }
 
-    /// Half of the receive buffer is more than the limit allows.
+    /// Starts a server whose memory limit is barely more than half of one receive buffer.
     fn tight() -> Self {
         Self::with(Server::intake(Mode::Enabled, 10_000, 30_000))
     }
@@ -223,7 +226,7 @@ impl Stage {
             assert!(Instant::now() < deadline, "{came:?}, not {frames:?}");
             std::thread::sleep(Duration::from_millis(1));
         }
-        // And no more.
+        // Wait a little, to verify that no further frames are delivered.
         std::thread::sleep(Duration::from_millis(20));
         assert_eq!(self.delivered(), frames);
     }
@@ -233,7 +236,7 @@ impl Stage {
         self.server.threads.post.wake(0);
     }
 
-    /// The engine releases its oldest frames, on this thread.
+    /// Makes the engine release its oldest retained frames, on the calling thread.
     fn drop_frames(&self, frames: usize) {
         for _ in 0..frames {
             let frame = self.script.lock().unwrap().kept.pop_front();
@@ -250,7 +253,7 @@ impl Stage {
         let kept = self.script.lock().unwrap().kept.len();
         self.drop_frames(kept);
         eventually("no memory is held", || self.server.retained() == 0);
-        // The limiter's state follows its count.
+        // Once no memory is retained, the limiter must stop throttling.
         eventually("reads are free", || !self.throttled());
         self.server.stop();
     }
@@ -262,7 +265,7 @@ fn frame(kind: u8, reason: u8, name: u8, size: usize) -> Vec<u8> {
     encode(&[kind, reason], &rest).to_vec()
 }
 
-/// Every reason but memory.
+/// Returns every reason for pausing a connection except memory.
 fn reasons() -> impl Iterator<Item = (u8, Reason)> {
     (0..)
         .zip(Reason::ALL)
@@ -282,7 +285,8 @@ fn two_frames_of_one_root_go_on_whatever_holds_them_and_whatever_clears_first() 
             assert_eq!(stage.server.retained(), ROOT, "one root for both");
             client.0.write_all(&frame(KEEP, NONE, b'c', A)).unwrap();
             if memory_first {
-                // What would clear memory cannot: the frame that waits keeps the root.
+                // Dropping the first frame frees no memory, because the queued frame keeps the
+                // shared receive buffer alive.
                 stage.drop_frames(1);
                 stage.delivers(b"a");
                 assert!(stage.throttled() && stage.server.retained() == ROOT);
@@ -347,7 +351,8 @@ fn an_unfinished_frame_is_read_to_its_end_and_no_further() {
     let stage = Stage::tight();
     let mut first = stage.server.connect();
     let mut second = stage.server.connect();
-    // Of the second's frame less than the limit is there when the first one's fills it.
+    // The second connection's partial frame stays below the limit, and the first connection's
+    // frames then exceed it.
     let unfinished = frame(KEEP, NONE, b'u', 200_000);
     second.0.write_all(&unfinished[..2_000]).unwrap();
     eventually("the part is there", || stage.server.retained() >= 2_000);
@@ -380,7 +385,8 @@ fn a_connection_that_ends_with_frames_waiting_keeps_none_of_them() {
             stage.script.lock().unwrap().close = true;
             stage.server.threads.post.wake(0);
         } else {
-            // No read finds that the peer has closed, and its earlier frames are still wanted.
+            // No read detects that the peer has closed, and the frames that it sent earlier must
+            // still be delivered.
             client.0.shutdown(std::net::Shutdown::Both).unwrap();
             stage.release(reason);
             stage.delivers(b"ab");
@@ -399,7 +405,7 @@ fn a_peer_that_leaves_while_it_is_held_is_noticed_whatever_holds_it() {
         let both = [frame(KEEP, number, b'a', A), frame(KEEP, NONE, b'b', B)];
         client.0.write_all(&both.concat()).unwrap();
         stage.delivers(b"a");
-        // More than is read, so that no read finds the end.
+        // Send more than the broker reads, so that no read reaches the end of the stream.
         client.0.write_all(&frame(KEEP, NONE, b'c', A)).unwrap();
         drop(client);
         eventually("it is gone", || stage.server.connections() == 0);
@@ -411,8 +417,8 @@ fn a_peer_that_leaves_while_it_is_held_is_noticed_whatever_holds_it() {
     }
 }
 
-/// A rate excuses the silence of a peer whose sign of life may be unread, but not of one whose bytes have all been
-/// read.
+/// A rate limit suspends the keep-alive timeout of a peer whose keep-alive may still be unread, but
+/// not of a peer whose bytes have all been read.
 #[test]
 fn silence_is_excused_where_a_sign_of_life_may_wait_unseen() {
     let (rate, _) = reasons().find(|(_, r)| *r == Reason::TopicRate).unwrap();
@@ -443,7 +449,7 @@ fn silence_is_excused_where_a_sign_of_life_may_wait_unseen() {
         .0
         .write_all(&frame(KEEP, NONE, b'b', 100)[..50])
         .unwrap();
-    // As much as is read ahead, and nothing else.
+    // Send exactly enough to fill the read-ahead limit, leaving nothing in the socket.
     full.0.write_all(&frame(KEEP, NONE, b'b', 70_000)).unwrap();
     eventually("they wait", || {
         (1..3).all(|slot| queued(slot) > Some(0)) && queued(4) > Some(65_536)
@@ -481,7 +487,7 @@ fn a_change_of_mode_or_limit_is_felt_at_once() {
         if index == 1 {
             assert_eq!(stage.server.retained(), ROOT, "new roots are not counted");
         }
-        // And back: the frames that the engine keeps are too much again.
+        // Restore the limit. The frames that the engine retains exceed it again.
         stage.server.intake.limiter.set_limit(10_000);
         stage.server.intake.limiter.set_mode(Mode::Enabled);
         assert!(stage.throttled());
@@ -496,7 +502,7 @@ fn a_change_of_mode_or_limit_is_felt_at_once() {
 #[test]
 fn a_frame_that_stands_still_ends_its_connection_and_only_that() {
     let timeout = Duration::from_millis(1000);
-    // A machine that stops this test in the middle makes a slow client of ours stand still: then it is played again.
+    // If the machine pauses this test, the slow client appears stalled, so the scenario is retried.
     for _ in 0..20 {
         let millis = timeout.as_millis() as u64;
         let server = Server::with(1, 500, Server::intake(Mode::Auto, 64 << 20, millis));
@@ -511,16 +517,17 @@ fn a_frame_that_stands_still_ends_its_connection_and_only_that() {
         let mut longest = Duration::ZERO;
         for byte in &whole {
             let before = Instant::now();
-            // Refused if it stood still for too long.
+            // The write fails if the client paused for too long and was disconnected.
             let _ = slow.0.write_all(&[*byte]);
             std::thread::sleep(Duration::from_millis(50));
             good.call(ECHO, b"here");
             longest = longest.max(before.elapsed());
         }
         assert_eq!(standing.0.read(&mut [0]).unwrap_or(0), 0, "closed");
-        // The broker sees a byte up to a heartbeat late.
+        // The broker may see a byte slightly late, so require a safety margin.
         if longest < timeout / 2 {
-            // Slower than the time that a frame may stand still, yet never standing still.
+            // The slow frame took longer than the frame timeout in total, but never stalled, so it
+            // succeeds.
             assert_eq!(slow.receive().1, [1; 20]);
             assert_eq!(server.intake.closed(), (1, 0));
             server.stop();
@@ -542,7 +549,7 @@ fn a_frame_has_its_whole_size_at_once_only_well_within_a_limit() {
     ] {
         let server = Server::with(1, 500, Server::intake(Mode::Enabled, limit, 30_000));
         let mut client = server.connect();
-        // More than a read brings, and than the root that is made of one.
+        // Send more than one read returns, and more than the frame's initial buffer holds.
         client.0.write_all(&whole[..600_000]).unwrap();
         eventually("it is read", || server.retained() >= retained.start);
         std::thread::sleep(Duration::from_millis(50));
@@ -555,7 +562,7 @@ fn a_frame_has_its_whole_size_at_once_only_well_within_a_limit() {
 
 #[test]
 fn a_stalled_frame_makes_room_for_one_that_comes() {
-    // The pool is as large as one frame of the largest size.
+    // The pool has space for exactly one frame of the maximum size.
     let server = Server::with(1, 500, Server::intake(Mode::Auto, 10 << 20, 30_000));
     let body = vec![3; 5 << 20];
     let whole = encode(&[ECHO, 0], &body);
@@ -573,7 +580,7 @@ fn a_stalled_frame_makes_room_for_one_that_comes() {
         small.call(ECHO, &[9; 60_000]);
     }
     let (closed, retained) = (server.intake.closed(), server.retained());
-    // Seen in time, or not at all on a machine that stopped this test.
+    // Check this only if little time has passed, because the machine may have paused this test.
     if start.elapsed() < Duration::from_millis(1500) {
         assert_eq!(closed, (0, 0), "there is patience");
         assert!(retained < 3 << 20, "one frame has the room");
@@ -631,7 +638,7 @@ fn a_frame_that_a_rate_holds_takes_no_memory_while_there_is_none() {
     held.0.write_all(&next[200..]).unwrap();
     stage.delivers(b"ab");
     assert!(stage.server.retained() <= before);
-    // Without the rate it is read to its end, for now it can go on.
+    // Once the rate limit is lifted, the frame is read to its end, because it can now be passed on.
     stage.release(reason);
     stage.delivers(b"abc");
     assert!(stage.throttled());

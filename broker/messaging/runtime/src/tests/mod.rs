@@ -1,4 +1,4 @@
-//! The runtime proven by itself: real sockets, rings and threads around an engine that echoes.
+//! Tests the runtime in isolation, with real sockets, rings and threads around an echo engine.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,

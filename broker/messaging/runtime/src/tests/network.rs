@@ -3,7 +3,7 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::time::{Duration, Instant};
 
-/// Waits for something that another thread does.
+/// Polls until `check` returns true. Panics with `what` on timeout.
 pub(super) fn eventually(what: &str, mut check: impl FnMut() -> bool) {
     let start = Instant::now();
     while !check() {
@@ -21,7 +21,7 @@ fn frames_of_every_size_come_back_whole() {
             let rest: Vec<u8> = (0..size).map(|n| n as u8).collect();
             client.call(ECHO, &rest);
         }
-        // A frame also comes back whole when sent in byte-sized pieces.
+        // A frame that is sent one byte at a time is also echoed intact.
         for byte in encode(&[ECHO, 0], b"slow") {
             client.0.write_all(&[byte]).unwrap();
             std::thread::sleep(Duration::from_micros(300));
@@ -101,7 +101,7 @@ fn a_held_connection_is_not_read_and_goes_on_where_it_stopped() {
             assert_eq!((command[0], rest), (kind, vec![n]));
         }
     }
-    // Ten holds of 20 ms; no frame waits for the last one.
+    // There are ten pauses of 20 ms, but no frame waits for the last pause.
     assert!(start.elapsed() >= Duration::from_millis(180));
     server.stop();
 }
@@ -112,7 +112,8 @@ fn what_waits_behind_a_hold_is_bounded_by_the_socket() {
     let mut client = server.connect();
     client.0.set_nonblocking(true).unwrap();
     let hold = encode(&[HOLD, 0], &[0; 1000]);
-    // Each hold lasts 20 ms, so a second takes at most 50 of these frames, 50 KB. Far more is offered.
+    // Each pause lasts 20 ms, so the broker accepts at most 50 of these frames (50 KB) per second.
+    // The client offers far more.
     let start = Instant::now();
     let (mut offered, mut most) = (0, 0);
     while offered <= 1 << 20 || start.elapsed() < Duration::from_millis(400) {
@@ -123,7 +124,8 @@ fn what_waits_behind_a_hold_is_bounded_by_the_socket() {
         most = most.max(server.retained());
         assert!(start.elapsed() < LIMIT, "{offered} bytes offered");
     }
-    // One read's worth of frames, each in its own memory, and the core's buffer.
+    // The broker may retain the frames of one read, each in its own allocation, plus the core's
+    // receive buffer.
     assert!(most <= 3 * 1024 * 1024, "{most} bytes retained");
     drop(client);
     eventually("memory is free again", || server.retained() == 0);
@@ -136,7 +138,8 @@ fn an_answer_before_a_close_arrives_though_more_was_sent() {
     for _ in 0..50 {
         let mut client = server.connect();
         client.send(CLOSE, b"bye");
-        // Sent after it, and never read by the engine: must not destroy the answer.
+        // This frame follows the close command and is never read by the engine. It must not cause a
+        // reset that destroys the response.
         let _ = client.0.write_all(&encode(&[ECHO, 0], &[1; 1000]));
         assert_eq!(client.receive().1, b"bye");
         let mut end = Vec::new();
@@ -189,7 +192,7 @@ fn what_is_not_a_frame_ends_the_connection_and_only_that() {
         let mut bad = server.connect();
         bad.0.write_all(bytes).unwrap();
         let mut end = Vec::new();
-        // Closed or reset, at once, without an answer.
+        // The connection is closed or reset immediately, without a response.
         let _ = bad.0.read_to_end(&mut end);
         assert!(end.is_empty());
         good.call(ECHO, b"still here");
@@ -205,7 +208,7 @@ fn connections_that_come_and_go_leave_nothing_behind() {
         match round % 4 {
             0 => client.call(ECHO, b"x"),
             1 => client.send(ECHO, &[0; 100_000]),
-            // Half a frame.
+            // Send an incomplete frame.
             2 => client.0.write_all(&[0, 0, 100]).unwrap(),
             _ => client.0.shutdown(Shutdown::Write).unwrap(),
         }
@@ -218,7 +221,7 @@ fn connections_that_come_and_go_leave_nothing_behind() {
 #[test]
 fn idle_connections_own_no_buffer() {
     let server = Server::start(1, 500);
-    // More than a ring has entries.
+    // Open more connections than the io_uring submission queue has entries.
     let mut clients: Vec<Client> = (0..300).map(|_| server.connect()).collect();
     for client in &mut clients {
         client.call(ECHO, b"hello");
@@ -234,7 +237,7 @@ fn the_end_says_goodbye_to_all_and_waits_for_nobody() {
     for client in &mut clients {
         client.call(ECHO, b"hello");
     }
-    // The stop ends in time, although no peer disconnects.
+    // The shutdown completes in time, although no peer disconnects.
     server.stop();
     for mut client in clients {
         let mut end = Vec::new();
@@ -251,7 +254,7 @@ fn a_core_that_stands_still_is_counted_once() {
     let post = std::sync::Arc::clone(&server.threads.post);
     eventually("it is seen to stand still", || post.is_stalled(0));
     let stalls = post.stalls(0);
-    // After many checks of the watchdog.
+    // The stall is still counted only once after further watchdog checks.
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!((post.stalls(0), post.is_stalled(0)), (stalls, true));
     STALL_ENDS.store(true, std::sync::atomic::Ordering::Release);

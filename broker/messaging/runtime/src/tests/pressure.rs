@@ -1,4 +1,5 @@
-//! Short buffer memory: cores shrink their caches, woken by the thread that exceeds the budget.
+//! Tests that cores shrink their caches when buffer memory is short, after being woken by the
+//! thread that exceeds the budget.
 
 use super::echo::*;
 use super::network::eventually;
@@ -10,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use vela_codec::{Frame, Sizes};
 use vela_limiter::{BufferMemory, Holder, MemoryLimiter, Mode};
 
-/// An engine without connections that holds what the test says.
+/// A test engine without connections, whose cache size the test sets.
 struct Hoarder {
     core: usize,
     caches: Arc<[AtomicU64; 2]>,
@@ -125,7 +126,8 @@ fn caches_give_way_and_never_keep_auto_active() {
     server.threads.post.wake(0);
     eventually("they gave way", || settled(650));
 
-    // Caches also give way to what inbound frames take, which stays: `auto` stands down all the same.
+    // Caches also shrink to make room for inbound frames. Those frames stay in memory, yet the
+    // limiter's `auto` mode still deactivates.
     caches[1].store(600, Ordering::SeqCst);
     server.threads.post.wake(1);
     eventually("all is reported", || memory.in_use() == held());

@@ -1,11 +1,12 @@
-//! No core stalls while it has work pending.
+//! Stress tests that no core stalls while it has pending work.
 
 use super::echo::*;
 use crate::contract::{ConnId, CoreEngine, Now};
 use std::time::Duration;
 
-/// Thousands of short runs over more cores than CPUs, with mailboxes, timers and sockets mixed, so that threads
-/// are preempted at every point. Each run must end before the client's time is over.
+/// Runs thousands of short scenarios on more cores than CPUs, mixing mailboxes, timers and sockets,
+/// so that threads are preempted at every point. Each scenario must finish before the client's
+/// timeout.
 #[test]
 fn thousands_of_short_runs_never_hang() {
     let server = Server::start(4, 300);
@@ -32,7 +33,8 @@ fn thousands_of_short_runs_never_hang() {
     server.stop();
 }
 
-/// Mailboxes that fill up in a circle: every core floods the next. Nothing is lost, nothing waits for ever.
+/// Every core floods the next core's mailbox in a cycle. No message may be lost, and no deadlock
+/// may occur.
 #[test]
 fn full_mailboxes_in_a_circle_drain() {
     let server = Server::start(3, 0);
@@ -59,7 +61,7 @@ fn full_mailboxes_in_a_circle_drain() {
     server.stop();
 }
 
-/// The double itself refuses what a correct runtime never does.
+/// The echo engine itself detects runtime bugs, such as closing a connection twice.
 #[test]
 #[should_panic(expected = "closed once")]
 fn the_double_sees_a_second_close() {

@@ -1,4 +1,5 @@
-//! Frames that come by a few bytes at a time, and peers that leave while nothing is read of them.
+//! Tests frames that arrive a few bytes at a time, and peers that disconnect while their connection
+//! is not being read.
 
 use super::echo::*;
 use super::network::eventually;
@@ -11,7 +12,8 @@ fn trickles(server: &Server) -> u64 {
     server.intake.trickles.load(Ordering::Relaxed)
 }
 
-/// Sends single bytes of a frame until the broker lets the kernel wait for more of them at once.
+/// Sends single bytes of a frame until the broker raises the socket's low-water mark. Returns the
+/// number of bytes sent.
 fn trickle(server: &Server, client: &mut Client, whole: &[u8]) -> usize {
     let before = trickles(server);
     let mut sent = 20;
@@ -36,9 +38,9 @@ fn a_frame_that_trickles_comes_whole_and_what_follows_it_at_once() {
         let sent = trickle(&server, &mut client, &whole);
         client.0.write_all(&whole[sent..]).unwrap();
         assert!(client.receive().1 == body);
-        // Less than what the kernel was to wait for.
+        // A frame smaller than the previous low-water mark is still read.
         client.call(ECHO, b"a");
-        // One whose last bytes are fewer than that.
+        // Now test a frame whose remaining bytes are fewer than the maximum low-water mark.
         let whole = encode(&[ECHO, 0], &body[..3000]);
         let sent = trickle(&server, &mut client, &whole);
         for byte in &whole[sent..] {
@@ -65,11 +67,11 @@ fn a_trickling_frame_that_ends_is_noticed() {
     server.stop();
 }
 
-/// Every frame of a pool has its first part, and none can have the rest. The last refused request wakes the frame that
-/// may continue.
+/// Every frame in a pool has been granted its first part, and the pool cannot grant any frame the
+/// rest. The last rejected request must wake one frame, which may then continue.
 #[test]
 fn a_pool_that_all_wait_for_goes_on() {
-    // Frames of a megabyte have a pool of 1152 KiB, so five first parts leave no room for a rest.
+    // Frames of 1 MiB use a pool of 1152 KiB, so after five first parts, no frame's remainder fits.
     let server = Server::with(1, 500, Server::intake(Mode::Auto, 6 << 20, 600_000));
     let body = vec![5; 1 << 20];
     let whole = encode(&[ECHO, 0], &body);
@@ -101,7 +103,8 @@ fn a_pool_that_all_wait_for_goes_on() {
     server.stop();
 }
 
-/// A connection whose frame waits for the memory of others is not read; that its peer has left is seen all the same.
+/// A connection whose frame is waiting for memory is not read, but its peer's disconnect is still
+/// detected.
 #[test]
 fn one_that_leaves_while_memory_holds_it_is_noticed() {
     let server = Server::with(1, 500, Server::intake(Mode::Auto, 2 << 20, 600_000));
@@ -111,11 +114,12 @@ fn one_that_leaves_while_memory_holds_it_is_noticed() {
     eventually("it is read", || server.retained() >= 900 * 1024);
     let mut others: Vec<Client> = (0..4).map(|_| server.connect()).collect();
     for other in &mut others {
-        // Few enough for the socket's buffer: the end of the stream cannot be seen after bytes that do not fit.
+        // Send few enough bytes to fit in the socket buffer. Otherwise the end of the stream would
+        // be stuck behind unsent bytes.
         other.0.write_all(&whole[..40 * 1024]).unwrap();
     }
     eventually("they wait", || server.intake.held() >= 3);
-    // The first connection keeps its rate, so that none is evicted.
+    // Keep the first connection sending at the required rate, so that no connection is evicted.
     let mut stream = first.0.try_clone().unwrap();
     let rest = whole.clone();
     let beat = std::thread::spawn(move || {
@@ -141,7 +145,8 @@ fn a_large_frame_does_not_keep_the_pool_of_the_small_one_before_it() {
     let (mut slow, mut other) = (server.connect(), server.connect());
     let send_in_two_parts = |client: &mut Client, next: &[u8]| {
         client.0.write_all(&small[..10_000]).unwrap();
-        // If the broker reads both parts at once, the test only misses the case.
+        // If the broker reads both parts at once, the test still passes, but does not cover the
+        // intended case.
         std::thread::sleep(Duration::from_millis(50));
         client
             .0

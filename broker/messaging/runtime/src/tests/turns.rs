@@ -1,4 +1,4 @@
-//! A core that the test turns by hand.
+//! Tests that drive a core's event loop manually, one iteration (turn) at a time.
 
 use super::echo::*;
 use super::network::eventually;
@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use vela_limiter::Mode;
 
-/// The core has taken the connection, whose key is 0, and read nothing yet.
+/// Returns a core and a connected client. The core has accepted the connection under key 0, but has
+/// not read from it.
 fn with_client(kind: Kind) -> (Core<Echo, NoStorage>, Client) {
     let (mut core, post) = core(kind);
     let client = connect(&mut core, &post);
@@ -83,7 +84,8 @@ fn a_read_learns_the_size_of_frames() {
     }
 }
 
-/// Sends frames of their own size and number, each after a turn, until a read has only peeked. Answers how many.
+/// Sends distinct frames, one per loop iteration, until the core reads with `MSG_PEEK`. Returns the
+/// updated count of sent frames.
 fn until_peeked(core: &mut Core<Echo, NoStorage>, client: &mut Client, mut sent: u8) -> u8 {
     client.0.set_nodelay(true).unwrap();
     eventually("a tick peeks", || {
@@ -109,13 +111,13 @@ fn until_peeked(core: &mut Core<Echo, NoStorage>, client: &mut Client, mut sent:
 fn bytes_that_were_peeked_at_count_once_whatever_follows() {
     for kind in [Kind::Uring, Kind::Epoll] {
         let (mut core, mut client) = with_client(kind);
-        // Further ticks.
+        // Peeked bytes are not read again by further ticks.
         let mut sent = 0;
         for _ in 0..20 {
             sent = until_peeked(&mut core, &mut client, sent);
             assert!(!core.conns[0].has_unread());
         }
-        // A frame that is read in place.
+        // Peeked bytes are followed by a large frame, which is read directly into its own buffer.
         let (large, before) = (vec![7; 40_000], core.engine.frames);
         client.0.write_all(&encode(&[ECHO, 0], &large)).unwrap();
         eventually("it is read", || {
@@ -123,14 +125,14 @@ fn bytes_that_were_peeked_at_count_once_whatever_follows() {
             core.engine.frames > before
         });
         assert_eq!(client.receive().1, large);
-        // Silence.
+        // Peeked bytes are discarded when the connection goes idle.
         until_peeked(&mut core, &mut client, sent);
         eventually("the socket is armed", || {
             core.turn_after(Duration::from_millis(1));
             core.conns[0].reading == Reading::Armed
         });
         assert!(!core.conns[0].has_unread() && core.conns[0].peeked == 0);
-        // The end, which is no reset.
+        // Closing a connection with peeked bytes must not reset it.
         until_peeked(&mut core, &mut client, sent);
         core.drop_conn(0, Clock::at(core.clock.us()));
         assert_eq!(client.0.read(&mut [0]).unwrap(), 0);
@@ -142,7 +144,8 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
     const FLOODS: usize = 200;
     let (mut core, post) = core(Kind::Uring);
     let mut clients: Vec<Client> = (0..=FLOODS).map(|_| connect(&mut core, &post)).collect();
-    // Each flood stays within a frame, and within what its socket takes.
+    // Each high-volume client sends only part of one frame, small enough to fit in its socket
+    // buffer.
     let flood = encode(&[ECHO, 0], &vec![1; 200_000]);
     let (mut quiet, mut floods) = (clients.pop().unwrap(), clients);
     for (key, client) in floods.iter_mut().enumerate() {
@@ -176,7 +179,7 @@ fn a_turn_reads_all_who_send_little_and_some_of_the_large_frames() {
         "{}",
         core.queues.due_bulk.len()
     );
-    // Each turn reads one at least.
+    // Each loop iteration reads at least one connection.
     for _ in 0..10 * FLOODS {
         core.turn_after(Duration::ZERO);
     }
