@@ -1,4 +1,5 @@
-//! Another cluster as its record describes it: addresses, TLS and credentials.
+//! The client for a remote cluster, configured from its cluster record: addresses, TLS and
+//! credentials.
 
 use crate::fields::{Fields, flag, small_file, text};
 use crate::login::Login;
@@ -9,7 +10,8 @@ use vela_client::TlsOptions;
 use vela_client::tls::Connector;
 use vela_config::Settings;
 
-/// The client of another cluster. It keeps connections to the admin API for a few seconds.
+/// The client for a remote cluster. It keeps idle connections to the admin API open for a few
+/// seconds.
 pub struct RemoteCluster {
     pub(crate) name: String,
     pub(crate) login: Option<Login>,
@@ -19,11 +21,12 @@ pub struct RemoteCluster {
 }
 
 impl RemoteCluster {
-    /// `record` has the fields of Pulsar's `ClusterData`. Credentials and files of TLS that it does not name are those
-    /// of the settings `brokerClient*`. Nothing is read or opened yet.
+    /// Creates the client without reading any file or opening any connection. `record` has the
+    /// fields of Pulsar's `ClusterData`. Credentials and TLS files that the record omits are taken
+    /// from the `brokerClient*` settings.
     ///
     /// # Errors
-    /// If the record has no usable URL of the admin API, or asks for something that is not supported, or if
+    /// Fails if the record has no usable admin API URL or requires an unsupported feature, or if
     /// `replicationEnabled` is off.
     pub fn new(
         name: &str,
@@ -70,12 +73,13 @@ impl RemoteCluster {
     }
 }
 
-/// What the broker trusts and shows.
+/// The TLS settings for a remote cluster: the trusted certificates and the broker's client
+/// certificate.
 pub(crate) struct Tls {
     pub(crate) is_required: bool,
-    /// `None`: the public authorities.
+    /// The path of the trusted CA certificates, or `None` to trust the public CAs.
     authorities: Option<String>,
-    /// The files of a certificate and of its key.
+    /// The paths of the client certificate and its private key.
     identity: Option<(String, String)>,
     trusts_anyone: bool,
 }
@@ -109,7 +113,8 @@ impl Tls {
         })
     }
 
-    /// Reads the files, so that renewed ones are used.
+    /// Builds a TLS connector. The files are read on each call, so that renewed certificates are
+    /// used.
     pub(crate) fn connector(&self) -> Result<Connector, String> {
         let mut options = TlsOptions::new().allow_insecure(self.trusts_anyone);
         if let Some(path) = &self.authorities {

@@ -1,13 +1,14 @@
-//! The fields of a cluster's record or of a plugin's parameters, and the files that they name.
+//! Reads the fields of a cluster record or of an authentication plugin's parameters, and the files
+//! that those fields name.
 
 use serde_json::{Map, Value};
 
-/// Bytes of a file with a token, a key or certificates. A larger one is refused.
+/// Maximum size in bytes of a token, key or certificate file. Larger files are rejected.
 const FILE_MAX: u64 = 4 << 20;
 
 pub(crate) type Fields = Map<String, Value>;
 
-/// An empty text counts as absent, as in Pulsar.
+/// Returns a string field, trimmed. An empty string counts as absent, as in Pulsar.
 pub(crate) fn text<'a>(fields: &'a Fields, name: &str) -> Option<&'a str> {
     Some(fields.get(name)?.as_str()?.trim()).filter(|text| !text.is_empty())
 }
@@ -17,14 +18,15 @@ pub(crate) fn flag(fields: &Fields, name: &str) -> bool {
         || text(fields, name).is_some_and(|text| text.eq_ignore_ascii_case("true"))
 }
 
-/// The path of a `file:` URL.
+/// Returns the path of a `file:` URL, or `None` for any other text.
 pub(crate) fn file_of(url: &str) -> Option<&str> {
     url.strip_prefix("file://")
         .or_else(|| url.strip_prefix("file:"))
 }
 
-/// Refuses what could not be read at once, such as a pipe or a device. The error names `what` and not the path, which
-/// may be a secret in the wrong field.
+/// Rejects a path that is not a small regular file, such as a pipe or a device, because reading it
+/// could block. The error names `what` instead of the path, which may be a secret entered in the
+/// wrong field.
 pub(crate) fn small_file<'a>(what: &str, path: &'a str) -> Result<&'a str, String> {
     match std::fs::metadata(path) {
         Ok(file) if file.is_file() && file.len() <= FILE_MAX => Ok(path),

@@ -1,6 +1,8 @@
-//! Connections to other clusters: their admin API, and the thread that carries out geo-replication.
+//! Connections to remote clusters: a client for their admin API, and the thread that performs
+//! geo-replication.
 //!
-//! Errors are texts for the operator. They end up in logs and statistics, so none of them quotes credentials.
+//! Errors are messages for the operator. They appear in logs and statistics, so no error quotes
+//! credentials.
 //!
 //! This crate is internal: any release may change its API.
 

@@ -1,4 +1,5 @@
-//! Credentials for another cluster, from the name and the parameters of one of Pulsar's authentication plugins.
+//! Credentials for a remote cluster, parsed from the name and parameters of a Pulsar authentication
+//! plugin.
 
 use crate::fields::{Fields, file_of, read, small_file, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -9,19 +10,22 @@ use tokio::sync::Mutex;
 use vela_client::AuthProvider;
 use vela_client::auth::OAuth2;
 
-/// How the broker authenticates. Files are read at each use, so that they can be renewed.
+/// The credentials with which the broker authenticates to a remote cluster. Files are read on each
+/// use, so that they can be renewed.
 pub(crate) enum Login {
     Token(String),
     TokenFile(String),
-    /// `NAME:PASSWORD`.
+    /// Basic authentication, as `NAME:PASSWORD`.
     Basic(String),
-    /// The files of the certificate and its key, unless they are those of TLS.
+    /// TLS authentication, with the paths of the certificate and its key. `None` uses the files
+    /// from the TLS settings.
     Certificate(Option<(String, String)>),
     OAuth2(Box<Grant>),
 }
 
 impl Login {
-    /// `None` for the plugin that sends no credentials.
+    /// Parses a plugin name and its parameters. Returns `None` for `AuthenticationDisabled`, which
+    /// sends no credentials.
     pub(crate) fn parse(plugin: &str, parameters: &str) -> Result<Option<Self>, String> {
         let package = "org.apache.pulsar.client.impl.auth.";
         let fields = || fields_of(parameters);
@@ -58,7 +62,7 @@ impl Login {
         }))
     }
 
-    /// The name by which brokers know the method.
+    /// Returns the authentication method name that is sent to brokers.
     pub(crate) fn method(&self) -> &'static str {
         match self {
             Self::Token(_) | Self::TokenFile(_) | Self::OAuth2(_) => "token",
@@ -67,7 +71,7 @@ impl Login {
         }
     }
 
-    /// The data of a CONNECT, or the answer to a challenge.
+    /// Returns the authentication data for a CONNECT, or the response to `challenge`.
     pub(crate) async fn data(&self, challenge: Option<Bytes>) -> Result<Bytes, String> {
         let token = |text: &str| match text.trim() {
             "" => Err("the token is empty".to_owned()),
@@ -82,7 +86,8 @@ impl Login {
         }
     }
 
-    /// The other cluster has refused the credentials. Only those of OAuth 2.0 are kept.
+    /// Invalidates cached credentials after the remote cluster has rejected them. Only OAuth 2.0
+    /// tokens are cached.
     pub(crate) fn refused(&self) {
         if let Self::OAuth2(grant) = self
             && let Ok(cached) = grant.client.try_lock()
@@ -91,7 +96,7 @@ impl Login {
         }
     }
 
-    /// The value of the header `Authorization`.
+    /// Returns the value of the HTTP `Authorization` header, if this method uses one.
     pub(crate) async fn authorization(&self) -> Result<Option<Vec<u8>>, String> {
         let data = self.data(None).await?;
         Ok(match self {
@@ -104,12 +109,12 @@ impl Login {
     }
 }
 
-/// The parameters of OAuth 2.0.
+/// The parameters of an OAuth 2.0 client credentials grant.
 pub(crate) struct Grant {
-    /// A path, or a `file:` or `data:` URL, of JSON with the client's id and secret.
+    /// The path, `file:` URL or `data:` URL of the JSON key with the client's id and secret.
     key: String,
     fields: Fields,
-    /// The client, which caches tokens, with the key that it was made from.
+    /// The OAuth 2.0 client, which caches tokens, and the key that it was created from.
     client: Mutex<Option<(String, OAuth2)>>,
 }
 
@@ -166,7 +171,7 @@ impl Grant {
     }
 }
 
-/// Parameters are a JSON object, or `NAME:VALUE,NAME:VALUE`.
+/// Parses plugin parameters, which are either a JSON object or `NAME:VALUE,NAME:VALUE`.
 fn fields_of(parameters: &str) -> Result<Fields, &'static str> {
     if parameters.starts_with('{') {
         return serde_json::from_str(parameters)

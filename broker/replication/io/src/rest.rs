@@ -1,4 +1,4 @@
-//! Calls of another cluster's admin API.
+//! HTTP calls to a remote cluster's admin API.
 
 use crate::RemoteCluster;
 use crate::service::{WEB, is_address};
@@ -17,42 +17,44 @@ use tokio::time::timeout;
 use vela_client::TlsOptions;
 use vela_engine::cost::json_tree;
 
-/// How long a call may wait for its turn, and how long it may then take with all its redirects.
+/// The timeout for waiting for a free call slot, and separately for the call itself including all
+/// redirects.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// After this time without a connection, the record's next address is tried.
+/// The connect timeout, after which the next address of the cluster record is tried.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a pool of connections is used. The next one reads the files of TLS anew.
+/// How long a connection pool is used. Creating the next pool reads the TLS files again.
 const POOL_AGE: Duration = Duration::from_secs(10);
-/// How long an unused connection stays open.
+/// How long an idle connection stays open.
 const IDLE: Duration = Duration::from_secs(2);
-/// Calls of one client at a time; further ones wait.
+/// Maximum number of concurrent calls per client. Further calls wait.
 const CALLS: usize = 16;
-/// Redirects of one call; one more fails it.
+/// Maximum number of redirects per call.
 const REDIRECTS: usize = 10;
-/// Bytes of an answer's body; a longer one fails the call.
+/// Maximum size of a response body in bytes. A larger body fails the call.
 const ANSWER_MAX: usize = 256 << 10;
-/// Memory that an answer would take as JSON, which can be 100 times its length; more fails the call.
+/// Maximum memory in bytes that a response may need as parsed JSON, which can be 100 times its
+/// length. A larger response fails the call.
 const PARSED_MAX: u64 = 4 << 20;
-/// Characters of the other side's reason that are passed on.
+/// Maximum number of characters kept from the remote cluster's error reason.
 const REASON_MAX: usize = 300;
 
-/// What another cluster has answered.
+/// An HTTP response from a remote cluster's admin API.
 #[derive(Debug)]
 pub struct Answer {
-    /// The status.
+    /// The HTTP status code.
     pub status: StatusCode,
-    /// At most 256 KiB.
+    /// The response body, at most 256 KiB.
     pub body: Bytes,
 }
 
 impl Answer {
-    /// The body; `null` if it is not JSON.
+    /// Parses the body as JSON. Returns `null` if the body is not JSON.
     #[must_use]
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 
-    /// The status and the reason, on one short line.
+    /// Formats the status and the error reason as one short line.
     #[must_use]
     pub fn refusal(&self) -> String {
         match self.json().get("reason").and_then(Value::as_str) {
@@ -66,11 +68,11 @@ impl Answer {
     }
 }
 
-/// What the calls of one client share.
+/// The connection pool and concurrency limit that all calls of one client share.
 pub(crate) struct Connections {
     pool: Mutex<Option<(Client, Instant)>>,
     calls: Semaphore,
-    /// The index of the record's address that is tried first.
+    /// The index of the cluster record's address that is tried first.
     first: AtomicUsize,
 }
 
@@ -85,11 +87,13 @@ impl Connections {
 }
 
 impl RemoteCluster {
-    /// Makes one call, and follows redirects. `path` is encoded, begins with a slash and may have a query. If one of
-    /// the record's addresses fails, the call is repeated at the next, so it must be idempotent.
+    /// Makes one admin API call, following redirects. `path` must be URL-encoded and start with a
+    /// slash, and may have a query. If one of the cluster's addresses fails, the call is retried at
+    /// the next address, so it must be idempotent.
     ///
     /// # Errors
-    /// If there is no whole answer within 10 s. An answer with any status is not an error.
+    /// Fails if no complete response arrives within 10 s. A response with an error status is
+    /// returned as `Ok`.
     pub async fn call(
         &self,
         method: Method,
@@ -133,7 +137,7 @@ impl RemoteCluster {
             .skip(first.load(Ordering::Relaxed))
             .take(self.web.urls.len())
         {
-            // Until this address has answered, other calls begin with the next one.
+            // Until this address has responded, concurrent calls start with the next address.
             first.store(index + 1, Ordering::Relaxed);
             let mut response = match send(below(base, path)?).await {
                 Ok(response) => response,
@@ -186,7 +190,8 @@ impl RemoteCluster {
             .dns_resolver(Arc::new(Names))
             .no_proxy()
             .http1_only()
-            // The library would drop the credentials on the way to the broker that owns a topic.
+            // Follow redirects manually, because reqwest would drop the credentials on a redirect
+            // to the broker that owns a topic.
             .redirect(redirect::Policy::none())
             .connect_timeout(CONNECT_TIMEOUT)
             .pool_idle_timeout(IDLE)
@@ -219,7 +224,8 @@ fn below(base: &Url, path: &str) -> Result<Url, &'static str> {
     let (path, query) = path
         .split_once('?')
         .map_or((path, None), |(path, query)| (path, Some(query)));
-    // However they are encoded, these would lead to another resource.
+    // Reject `.` and `..`, because even when percent-encoded they would address a different
+    // resource.
     if path.split('/').any(|segment| matches!(segment, "." | "..")) {
         return Err("the names . and .. cannot be part of a URL");
     }
@@ -261,7 +267,8 @@ async fn read(mut response: Response) -> Result<Answer, String> {
     })
 }
 
-/// The server and the root cause. The library's own text has neither.
+/// Formats an error with the server's origin and the root cause, both of which reqwest's own
+/// message lacks.
 fn explain(error: &reqwest::Error) -> String {
     let mut cause: &dyn Error = error;
     while let Some(source) = cause.source() {
@@ -273,7 +280,7 @@ fn explain(error: &reqwest::Error) -> String {
     }
 }
 
-/// The broker's own resolver, which outlasts an outage of DNS.
+/// Makes reqwest use the broker's caching DNS resolver, which survives a DNS outage.
 struct Names;
 
 impl Resolve for Names {

@@ -1,9 +1,10 @@
-//! The addresses of one of a cluster's two services: its admin API or its binary protocol.
+//! Parses the addresses of a remote cluster's admin API or binary protocol service.
 
 use crate::fields::{Fields, text};
 use reqwest::Url;
 
-/// The field of a cluster's record for a service, and its schemes without and with TLS.
+/// Describes a service: its URL field in a cluster record, and its URL schemes without and with
+/// TLS.
 pub(crate) struct Protocol {
     field: &'static str,
     plain: &'static str,
@@ -23,13 +24,14 @@ pub(crate) const BINARY: Protocol = Protocol {
 };
 
 pub(crate) struct Service {
-    /// At least one.
+    /// The service's URLs. There is always at least one.
     pub(crate) urls: Vec<Url>,
     pub(crate) has_tls: bool,
 }
 
 impl Service {
-    /// TLS is used if it is required, or if the record has no URL without it.
+    /// Reads a service's URLs from a cluster record. Uses the TLS URLs if TLS is required or if the
+    /// record has only TLS URLs.
     pub(crate) fn of(
         record: &Fields,
         protocol: &Protocol,
@@ -43,7 +45,7 @@ impl Service {
             false => (protocol.field, protocol.plain),
         };
         let list = text(record, field).ok_or_else(|| format!("its record has no {field}"))?;
-        // Further hosts follow after commas, with or without the scheme.
+        // The field is a comma-separated list, in which the scheme of each host is optional.
         let parse = |each: &str| {
             let url = match each.contains("://") {
                 true => Url::parse(each),
@@ -60,10 +62,10 @@ impl Service {
     }
 }
 
-/// Checks each URL that a record has.
+/// Validates each service URL field of a cluster record.
 ///
 /// # Errors
-/// If one is not a list of addresses.
+/// Fails if a field is not a valid list of addresses.
 pub fn check_urls(record: &Fields) -> Result<(), String> {
     for protocol in [&WEB, &BINARY] {
         for (suffix, has_tls) in [("", false), ("Tls", true)] {
@@ -75,7 +77,7 @@ pub fn check_urls(record: &Fields) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a URL has a host, and no credentials of its own.
+/// Returns whether a URL has a host and no embedded credentials.
 pub(crate) fn is_address(url: &Url) -> bool {
     url.has_host() && url.username().is_empty() && url.password().is_none()
 }

@@ -1,4 +1,4 @@
-//! Topics on another cluster.
+//! Queries and creates topics on a remote cluster through its admin API.
 
 use crate::{Answer, RemoteCluster};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -7,13 +7,14 @@ use serde_json::{Value, json};
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
 
-/// A name as one segment of a path. Pulsar decodes the name of a subscription twice.
+/// Percent-encodes a name as one URL path segment. Note that Pulsar decodes subscription names
+/// twice.
 #[must_use]
 pub fn encode(segment: &str) -> String {
     utf8_percent_encode(segment, RESERVED).to_string()
 }
 
-/// The path of a topic in the admin API, from its full name.
+/// Returns the admin API path of a topic, given its full name.
 #[must_use]
 pub fn topic_path(topic: &str) -> String {
     let segments: Vec<_> = topic
@@ -25,10 +26,11 @@ pub fn topic_path(topic: &str) -> String {
 }
 
 impl RemoteCluster {
-    /// The number of partitions of the topic with this full name: 0 if it is not partitioned, `None` if it is missing.
+    /// Returns the number of partitions of a topic, given its full name: 0 if the topic is not
+    /// partitioned, or `None` if it does not exist.
     ///
     /// # Errors
-    /// Those of [`call`](Self::call), and any other answer.
+    /// Fails like [`call`](Self::call), and for any unexpected response.
     pub async fn partitions(&self, topic: &str) -> Result<Option<u32>, String> {
         let path = format!("{}/partitions", topic_path(topic));
         let answer = self.call(Method::GET, &path, None).await?;
@@ -43,10 +45,13 @@ impl RemoteCluster {
         }
     }
 
-    /// The incarnation of `tenant/namespace`. Pulsar and earlier Velas answer with the list of clusters instead.
+    /// Returns the incarnation id of `tenant/namespace`, which changes when the remote cluster is
+    /// rebuilt or restored. Returns `None` for Pulsar and earlier Vela versions, which respond with
+    /// the list of clusters instead.
     ///
     /// # Errors
-    /// Those of [`call`](Self::call). A refusal counts as no incarnation: replicators meet it too, and report it.
+    /// Fails like [`call`](Self::call). An error response yields `None`, because the replicators
+    /// get the same error and report it.
     pub async fn incarnation(&self, namespace: &str) -> Result<Option<u64>, String> {
         let namespace = Vec::from_iter(namespace.split('/').map(encode)).join("/");
         let path = format!("/admin/v2/namespaces/{namespace}/replication?incarnation=true");
@@ -57,11 +62,13 @@ impl RemoteCluster {
             .filter(|_| answer.status == StatusCode::OK))
     }
 
-    /// Makes sure that the cluster has a counterpart for each of the topic's `partitions`, or for the topic itself if
-    /// that is 0. A producer must not create it, because the cluster's defaults would then decide its kind.
+    /// Ensures that the remote cluster has the topic with at least `partitions` partitions, or as a
+    /// non-partitioned topic if that is 0. A producer must not auto-create the topic, because the
+    /// cluster's defaults would then decide whether it is partitioned.
     ///
     /// # Errors
-    /// If the topic is of the other kind there, or has to be created or to grow and cannot.
+    /// Fails if the remote topic is partitioned and the local topic is not, or vice versa, or if
+    /// the topic cannot be created or extended as needed.
     pub async fn ensure_topic(
         &self,
         topic: &str,
@@ -101,7 +108,8 @@ impl RemoteCluster {
         if answer.status.is_success() && partitions == 0 {
             return Ok(());
         }
-        // Another replicator may have been first, and Pulsar can confirm a number that it has not stored.
+        // Read the count back: another replicator may have created the topic first, and Pulsar can
+        // confirm a partition count that it has not stored.
         match self.partitions(topic).await? {
             found if is_enough(found) => Ok(()),
             found if answer.status.is_success() => Err(self.differs(found, partitions)),

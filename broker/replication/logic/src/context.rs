@@ -1,4 +1,4 @@
-//! What all replicators share, and the terms in which their parts talk to each other.
+//! The state that all replicators share, and the types that their components exchange.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,19 +12,21 @@ use crate::links::Links;
 use crate::wire::command;
 use crate::{Action, LinkId};
 
-/// How long a request may take, milliseconds. Then its replicator starts again.
+/// The timeout of a request in milliseconds, after which its replicator restarts.
 pub(crate) const REQUEST_MS: u64 = 30_000;
-/// The first and the longest pause after a failure, milliseconds.
+/// The initial and the maximum backoff after a failure, in milliseconds.
 const PAUSE_MIN_MS: u64 = 100;
 const PAUSE_MAX_MS: u64 = 3_000;
-/// The low bits of each id are the slot of its replicator, so an answer needs no table of requests.
+/// Number of low bits in each request id that hold the replicator's slot, so that responses are
+/// routed without a table of requests.
 pub(crate) const SLOT_BITS: u32 = 18;
-/// Links to one broker for the replicators that it slows. More of those share them.
+/// Maximum number of extra connections per target broker for rate-limited replicators. Further such
+/// replicators share these connections.
 const SLOW_LINKS: usize = 8;
-/// Characters of a peer's error that are kept. The rest is cut off.
+/// Maximum number of characters kept from a peer's error message.
 const TEXT_MAX: usize = 400;
 
-/// The pause after so many failures in a row, milliseconds.
+/// Returns the backoff in milliseconds after `failures` consecutive failures.
 pub(crate) fn pause_ms(failures: u32) -> u64 {
     (PAUSE_MIN_MS << failures.saturating_sub(1).min(16)).min(PAUSE_MAX_MS)
 }
@@ -33,17 +35,19 @@ pub(crate) fn slot_of(id: u64) -> usize {
     (id & ((1 << SLOT_BITS) - 1)) as usize
 }
 
-/// What identifies a replicator.
+/// Identifies a replicator by its topic and target cluster.
 pub(crate) struct Pair {
     pub(crate) topic: TopicName,
     pub(crate) cluster: Arc<str>,
     pub(crate) slot: usize,
-    /// Its target slows it, so it sends on a link that only such replicators share.
+    /// Whether the target rate-limits this replicator, which then uses a connection shared only
+    /// with other rate-limited replicators.
     pub(crate) is_slowed: bool,
 }
 
 impl Pair {
-    /// Which of the links to a broker it uses.
+    /// Returns the index of the extra connection that a rate-limited replicator uses, or `None` for
+    /// the normal connection.
     pub(crate) fn lane(&self) -> Option<usize> {
         self.is_slowed.then_some(self.slot % SLOW_LINKS)
     }
@@ -53,14 +57,14 @@ impl Pair {
     }
 }
 
-/// A request, producer or consumer on a link.
+/// Identifies a request, producer or consumer on a connection (link).
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Handle {
     pub(crate) link: LinkId,
     pub(crate) id: u64,
 }
 
-/// Why a replicator has to start again.
+/// A failure that makes a replicator restart.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Fault {
     pub(crate) cause: WaitCause,
@@ -81,7 +85,8 @@ impl Fault {
         Self::new(cause, format!("{}: {message}", code.as_str_name()))
     }
 
-    /// A command came in place of the expected answer.
+    /// Creates the fault for an error or other unexpected command that arrived instead of the
+    /// expected response.
     pub(crate) fn answered(cause: WaitCause, command: &BaseCommand) -> Self {
         match &command.error {
             Some(error) => Self::refused(cause, error.error(), &error.message),
@@ -103,31 +108,32 @@ impl Fault {
     }
 }
 
-/// The two pools that replicators share, bytes.
+/// The usage of the two memory pools that all replicators share, in bytes.
 #[derive(Default)]
 pub(crate) struct Pools {
-    /// The size of each.
+    /// The capacity of each pool.
     pub(crate) size: usize,
-    /// Entries that were read and cannot be sent yet.
+    /// The bytes used by entries that were read but cannot be sent yet.
     pub(crate) held: usize,
-    /// The records of entries that wait for a receipt.
+    /// The bytes used to track sent entries that are waiting for a receipt.
     pub(crate) records: usize,
 }
 
 #[derive(Default)]
 pub(crate) struct Context {
-    /// The name of the own cluster.
+    /// The name of the local cluster.
     pub(crate) source: String,
-    /// Monotonic milliseconds.
+    /// The current monotonic time in milliseconds.
     pub(crate) now: u64,
     pub(crate) links: Links,
     pub(crate) pools: Pools,
     pub(crate) actions: Vec<Action>,
-    /// The metadata of the entry that is being sent.
+    /// A scratch buffer for the metadata of the entry being sent.
     pub(crate) metadata: Vec<u8>,
-    /// Once the broker stops: the CLOSE_CONSUMERs without an answer. Each follows its reader's last ACK.
+    /// Set during shutdown: the ids of CLOSE_CONSUMER requests that have no response yet. Each
+    /// request follows its reader's last ACK.
     pub(crate) draining: Option<BTreeSet<u64>>,
-    /// Warnings that replicators have logged in this second.
+    /// The number of warnings that replicators have logged in the current second.
     pub(crate) warnings: u32,
     ids: u64,
 }
@@ -140,13 +146,13 @@ impl Context {
         }
     }
 
-    /// An id that was never used, so that a late answer matches nothing.
+    /// Returns a new request id. Ids are never reused, so a late response matches no request.
     pub(crate) fn id(&mut self, pair: &Pair) -> u64 {
         self.ids += 1;
         self.ids << SLOT_BITS | pair.slot as u64
     }
 
-    /// Sends a command under a new id.
+    /// Sends a command with a new request id, and returns the request's handle.
     pub(crate) fn request(
         &mut self,
         pair: &Pair,
@@ -169,7 +175,7 @@ impl Context {
         });
     }
 
-    /// The name by which a target recognises a replicator.
+    /// Returns the producer name by which a target cluster recognizes a replicator.
     pub(crate) fn producer_name(&self, pair: &Pair) -> String {
         format!("pulsar.repl.{}-->{}", self.source, pair.cluster)
     }

@@ -1,7 +1,9 @@
-//! The entries that a producer has sent and the cursor has not passed. Only their ids are kept.
+//! Tracks the entries that a replicator's producer has sent but that are not yet acknowledged on
+//! its cursor. Only their ids are kept.
 //!
-//! Pulsar answers duplicates and refusals at once and stored entries later, so answers come in any order. A refusal
-//! names only a sequence id, which entries of several producers may share.
+//! Pulsar responds immediately to duplicates and rejected entries, and later to stored entries, so
+//! responses arrive in any order. A rejection names only a sequence id, which entries of different
+//! original producers may share.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,13 +14,15 @@ use vela_log::Position;
 use crate::context::Pools;
 use crate::trust::{Dialect, Origin};
 
-/// Bytes of a topic without a receipt. Then it waits for receipts.
+/// Maximum bytes of a topic's entries that may be in flight without a receipt.
 pub(crate) const WINDOW_BYTES: usize = 16 << 20;
-/// The same in entries.
+/// Maximum number of a topic's entries that may be in flight without a receipt.
 const WINDOW_ENTRIES: usize = 131_072;
-/// The same where receipts have to be searched by sequence id.
+/// Maximum number of in-flight entries when receipts must be matched by a linear search for their
+/// sequence id.
 const WINDOW_SEARCHED: usize = 1_000;
-/// Entries that a topic may have on their way even if the pool of records is used up.
+/// Number of entries that a topic may have in flight even if the memory pool for tracking them is
+/// exhausted.
 const WINDOW_MIN: usize = 16;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -81,10 +85,11 @@ impl Flight {
         pools.records += self.footprint() - before;
     }
 
-    /// Counts a receipt, and finds its entry if that is certain.
+    /// Counts a receipt, and returns the matching in-flight entry if the match is unambiguous.
     pub(crate) fn receipt(&mut self, dialect: Dialect, receipt: &ReceiptView) -> Option<&mut Sent> {
         self.unanswered = self.unanswered.checked_sub(1)?;
-        // Behind a proxy, the broker may have seen other feature flags than we did.
+        // Fall back to the other way of matching, because behind a proxy the target broker may have
+        // negotiated different feature flags.
         let index = match dialect {
             Dialect::SequenceIds => {
                 (self.by_sequence_id(receipt)).or_else(|| self.by_position(receipt))
@@ -116,7 +121,8 @@ impl Flight {
         }
         let fits = |sent: &Sent| sent.sequence_id == receipt.sequence_id && !sent.is_confirmed;
         match is_duplicate(receipt) {
-            // An earlier entry with this id may not be stored yet. It is confirmed when both have their receipts.
+            // Match a duplicate receipt to the last entry with this id, because an earlier entry
+            // may not be stored yet. That entry is confirmed only when both receipts have arrived.
             true => self.entries.iter().rposition(fits),
             false => self.entries.iter().position(fits),
         }
@@ -130,7 +136,8 @@ impl Flight {
         }
     }
 
-    /// Removes the confirmed entries at the front, and returns the last of them.
+    /// Removes the leading confirmed entries, and returns the source position of the last removed
+    /// entry.
     pub(crate) fn pop_confirmed(&mut self, pools: &mut Pools) -> Option<Origin> {
         let mut last = None;
         while let Some(sent) = self.entries.pop_front_if(|sent| sent.is_confirmed) {
@@ -146,7 +153,8 @@ impl Flight {
         last
     }
 
-    /// The entries that may have been refused. A target that takes stamps answers in order, and refuses all after the first.
+    /// Returns the entries that may have been rejected. A Vela target (`Dialect::Stamps`) responds
+    /// in order, and rejects all entries after the first rejected entry.
     pub(crate) fn refused(&self, dialect: Dialect) -> impl Iterator<Item = &Sent> {
         let open = self.entries.iter().filter(|sent| !sent.is_confirmed);
         open.filter(move |sent| {
@@ -154,9 +162,11 @@ impl Flight {
         })
     }
 
-    /// The entries that are stored though an earlier one is not.
+    /// Returns the positions of entries that the target stored although an earlier entry is
+    /// unconfirmed.
     pub(crate) fn passed(&self, dialect: Dialect) -> Vec<Position> {
-        // A receipt that was matched by a sequence id may belong to an earlier entry with that id.
+        // A receipt that was matched by sequence id may belong to an earlier entry with the same
+        // id, so such entries do not count as stored.
         let mut open_ids = BTreeSet::new();
         let mut passed = Vec::new();
         for sent in &self.entries {

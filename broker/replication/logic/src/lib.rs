@@ -1,7 +1,8 @@
-//! The pump of geo-replication: it reads replicator cursors as a consumer of its own broker, and publishes their
-//! entries to other clusters, be they Vela or Apache Pulsar.
+//! The geo-replication *pump*, a state machine that reads replicator cursors as a consumer of the
+//! local broker, and publishes their entries to other Vela or Apache Pulsar clusters.
 //!
-//! [`Pump`] has no IO. It takes bytes, answers and the time, and [`Pump::poll`] says what its driver is to do.
+//! [`Pump`] performs no I/O. It receives bytes, results and the current time, and [`Pump::poll`]
+//! returns the actions that its driver must perform.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -28,93 +29,102 @@ use vela_limiter::Account;
 
 pub use self::pump::Pump;
 
-/// What a pump knows of its broker.
+/// The configuration of the replication pump.
 #[derive(Clone)]
 pub struct Config {
-    /// The name of the broker's own cluster.
+    /// The name of the local cluster.
     pub cluster: String,
-    /// Where the pump charges what it holds.
+    /// The memory account to which the pump charges its buffers.
     pub account: Account,
 }
 
-/// How to reach another cluster.
+/// The connection settings of a target cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Target {
-    /// `pulsar://host:port` or `pulsar+ssl://host:port`, tried in turn.
+    /// The service URLs (`pulsar://host:port` or `pulsar+ssl://host:port`), which are tried in
+    /// rotation.
     pub urls: Vec<String>,
-    /// The advertised listener that lookups ask for.
+    /// The name of the advertised listener to request in lookups.
     pub listener: Option<String>,
 }
 
-/// What CONNECT or AUTH_RESPONSE presents. It has no `Debug`, so that no log can show it.
+/// The credentials for a CONNECT or AUTH_RESPONSE. The type does not implement `Debug`, so that it
+/// cannot be logged.
 #[derive(Clone)]
 pub struct Credentials {
     /// The name of the authentication method.
     pub method: String,
-    /// What that method sends.
+    /// The authentication data.
     pub data: Bytes,
 }
 
-/// One connection. Ids are not reused, and events of one that has ended are ignored.
+/// Identifies a connection (link) of the pump. Ids are never reused, and events for a closed
+/// connection are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
-/// One [`Action::CheckTopic`].
+/// Identifies an [`Action::CheckTopic`] request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CheckId(pub u64);
 
-/// What the driver is to do. The pump has a time-out for everything that it asks.
+/// An I/O action that the pump asks its driver to perform. The pump applies its own timeout to
+/// every action that needs a response.
 pub enum Action {
-    /// Open the privileged session with the own broker. Answer with [`Pump::opened`] or [`Pump::closed`].
+    /// Open the privileged session with the local broker. Respond with [`Pump::opened`] or
+    /// [`Pump::closed`].
     OpenLocal {
-        /// The new connection.
+        /// The id of the new connection.
         link: LinkId,
     },
-    /// Connect to a broker of another cluster, and get the credentials for it. Answer likewise.
+    /// Connect to a broker of a remote cluster, and fetch the credentials for it. Respond with
+    /// [`Pump::opened`] or [`Pump::closed`].
     Dial {
-        /// The new connection.
+        /// The id of the new connection.
         link: LinkId,
         /// The cluster whose certificates and credentials apply.
         cluster: Arc<str>,
-        /// The address. Its scheme says whether to use TLS.
+        /// The broker's URL, whose scheme determines whether TLS is used.
         url: String,
     },
-    /// Get credentials for an AUTH_CHALLENGE. Answer with [`Pump::authenticated`] or [`Pump::closed`].
+    /// Fetch credentials for an AUTH_CHALLENGE. Respond with [`Pump::authenticated`] or
+    /// [`Pump::closed`].
     Authenticate {
-        /// The connection.
+        /// The connection on which the challenge arrived.
         link: LinkId,
-        /// The cluster that asks.
+        /// The cluster that sent the challenge.
         cluster: Arc<str>,
         /// The data of the challenge.
         challenge: Bytes,
     },
-    /// A cluster has refused the credentials, so those that are kept should be renewed.
+    /// A cluster has rejected the credentials, so any cached credentials should be renewed.
     Refused {
-        /// The cluster.
+        /// The cluster that rejected the credentials.
         cluster: Arc<str>,
     },
-    /// Queue bytes, and call [`Pump::written`] as the socket takes them. The pump bounds that queue.
+    /// Queue bytes for writing, and call [`Pump::written`] as the socket accepts them. The pump
+    /// limits the size of that queue.
     Write {
-        /// The connection.
+        /// The connection to write to.
         link: LinkId,
-        /// Whole frames.
+        /// The bytes to write, which are complete frames.
         bytes: Bytes,
     },
-    /// Drop a connection and its queue.
+    /// Close a connection and discard its queued output.
     Close {
-        /// The connection.
+        /// The connection to close.
         link: LinkId,
     },
-    /// See that the other cluster has the topic with as many partitions as ours. Answer with [`Pump::checked`].
+    /// Ensure that the remote cluster has the topic with as many partitions as the local topic.
+    /// Respond with [`Pump::checked`].
     CheckTopic {
-        /// Identifies the answer.
+        /// The id to pass to [`Pump::checked`].
         check: CheckId,
-        /// The other cluster.
+        /// The remote cluster.
         cluster: Arc<str>,
         /// The topic, or one of its partitions.
         topic: TopicName,
     },
-    /// Tell the engine how a replicator is doing.
+    /// Report a replicator's state to the engine.
     Report(Report),
 }
 

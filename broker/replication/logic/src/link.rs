@@ -1,4 +1,5 @@
-//! One connection: its handshake, its keep-alive and its output.
+//! The protocol state of one replication connection (link): its handshake, keep-alive and output
+//! buffer.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -14,37 +15,41 @@ use crate::wire::command;
 
 const CLIENT_VERSION: &str = concat!("Vela-replicator-", env!("CARGO_PKG_VERSION"));
 const PROTOCOL_VERSION: i32 = 21;
-/// The `maxMessageSize` of a broker that states none.
+/// The `maxMessageSize` assumed for a broker that does not report one.
 const DEFAULT_MESSAGE_SIZE: usize = 5 << 20;
-/// The largest frame from another cluster, bytes. A larger one closes the link.
+/// Maximum size in bytes of a frame from a remote cluster. A larger frame closes the connection.
 const FRAME_MAX: usize = 16 << 20;
-/// Unwritten bytes from which a link takes no more entries. Its replicators are then served in turn.
+/// Unwritten bytes at which a connection accepts no more entries. Its replicators are then served
+/// round-robin.
 const UNWRITTEN_MAX: usize = 1 << 20;
-/// Time for dialing and the handshake, milliseconds.
+/// The timeout for connecting and completing the handshake, in milliseconds.
 const HANDSHAKE_MS: u64 = 10_000;
-/// Silence after which a link sends PING, and after which it is closed, milliseconds.
+/// Milliseconds without incoming data after which a connection sends PING, and after which it is
+/// closed.
 const PING_MS: u64 = 10_000;
 const SILENCE_MS: u64 = 30_000;
-/// How long a peer may read nothing, milliseconds.
+/// How long a peer may read no data before the connection is closed, in milliseconds.
 const UNREAD_MS: u64 = 60_000;
 
-/// A broker of another cluster.
+/// The address of a broker in a remote cluster.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Address {
     pub(crate) cluster: Arc<str>,
-    /// What the socket connects to.
+    /// The URL that the socket connects to.
     pub(crate) url: String,
-    /// The broker behind a proxy, as `host:port`.
+    /// The target broker as `host:port`, if `url` is a proxy.
     pub(crate) proxy_to: Option<String>,
-    /// Set if the broker may stop reading the link for a publish rate.
+    /// The index of an extra connection for rate-limited replicators, which the broker may stop
+    /// reading. `None` for the normal connection.
     pub(crate) lane: Option<usize>,
 }
 
-/// What a broker says of itself in CONNECTED.
+/// The capabilities that a broker reports in CONNECTED.
 #[derive(Clone, Copy)]
 pub(crate) struct Peer {
     pub(crate) max_message_size: usize,
-    /// It deduplicates a replicator's entries, and names them in receipts, by their positions in the source.
+    /// Whether the broker deduplicates replicated entries, and identifies them in receipts, by
+    /// their positions in the source cluster.
     pub(crate) by_position: bool,
 }
 
@@ -55,23 +60,24 @@ impl Peer {
 }
 
 pub(crate) struct Link {
-    /// `None` for the session with the own broker.
+    /// The remote broker's address, or `None` for the session with the local broker.
     pub(crate) address: Option<Address>,
     pub(crate) decoder: FrameDecoder,
-    /// When a replicator last asked for the link, or was seen to use it.
+    /// The last time that a replicator requested this connection or was seen using it.
     pub(crate) used_at: u64,
     peer: Option<Peer>,
     out: BytesMut,
-    /// Commands that wait for the end of the handshake.
+    /// The commands that are buffered until the handshake completes.
     early: BytesMut,
-    /// Bytes that the driver has queued.
+    /// The bytes passed to the driver that are not written yet.
     queued: usize,
-    /// The slots of the replicators that wait for room, and the last that was served.
+    /// The slots of the replicators that are waiting for output capacity, and the slot that was
+    /// served last.
     blocked: BTreeSet<usize>,
     served: usize,
     began_at: u64,
     heard_at: u64,
-    /// When the output was last seen empty or moving.
+    /// The last time that the output queue was seen empty or making progress.
     moved_at: u64,
     has_moved: bool,
     has_pinged: bool,
@@ -99,12 +105,12 @@ impl Link {
         }
     }
 
-    /// `None` during the handshake.
+    /// Returns the broker's capabilities, or `None` during the handshake.
     pub(crate) fn peer(&self) -> Option<Peer> {
         self.peer
     }
 
-    /// The other end, for people.
+    /// Returns a human-readable name of the peer.
     pub(crate) fn name(&self) -> &str {
         let address = self.address.as_ref();
         address.map_or("the own broker", |address| &address.url)
@@ -128,7 +134,8 @@ impl Link {
         encode::command(&command!(Connect, connect, connect), &mut self.out);
     }
 
-    /// Notes an AUTH_CHALLENGE. False if the last one is still being answered.
+    /// Records an AUTH_CHALLENGE. Returns false if it must be ignored because the previous
+    /// challenge is still being answered or the output is congested.
     pub(crate) fn challenge(&mut self) -> bool {
         !self.is_congested() && !mem::replace(&mut self.is_challenged, true)
     }
@@ -158,14 +165,15 @@ impl Link {
         self.out.extend_from_slice(&mem::take(&mut self.early));
     }
 
-    /// A peer that sends PINGs and reads nothing must not make the output grow.
+    /// Responds to a PING unless the output is congested, so that a peer that sends PINGs and reads
+    /// nothing cannot make the output grow.
     pub(crate) fn pong(&mut self) {
         if !self.is_congested() {
             encode::pong(&mut self.out);
         }
     }
 
-    /// Where replicators append their frames.
+    /// Returns the buffer to which replicators append their frames.
     pub(crate) fn output(&mut self) -> &mut BytesMut {
         match self.peer {
             Some(_) => &mut self.out,
@@ -177,12 +185,14 @@ impl Link {
         self.queued + self.out.len() + self.early.len()
     }
 
-    /// Whether there is no room even for what may pass the entries that wait.
+    /// Returns whether the output is so full that not even control commands, which bypass the limit
+    /// for entries, are accepted.
     pub(crate) fn is_congested(&self) -> bool {
         self.unwritten() >= 8 * UNWRITTEN_MAX
     }
 
-    /// Whether there is room for an entry. If not, [`Self::unblock`] names the slot later.
+    /// Returns whether the output has capacity for an entry. If not, `slot` is queued and later
+    /// returned by [`Self::unblock`].
     pub(crate) fn admits(&mut self, slot: usize) -> bool {
         let has_room = self.unwritten() < UNWRITTEN_MAX;
         if !has_room {
@@ -191,7 +201,7 @@ impl Link {
         has_room
     }
 
-    /// The next replicator in turn for which there is room now.
+    /// Returns the next waiting replicator in round-robin order, if the output has capacity again.
     pub(crate) fn unblock(&mut self) -> Option<usize> {
         if self.unwritten() >= UNWRITTEN_MAX {
             return None;
@@ -219,11 +229,13 @@ impl Link {
         self.queued + self.out.capacity() + self.early.capacity() + self.decoder.retained()
     }
 
-    /// The periodic check. An error says why the link is dead.
+    /// Runs the periodic keep-alive check. Returns an error with the reason if the connection is
+    /// dead.
     pub(crate) fn keep_alive(&mut self, now: u64) -> Result<(), String> {
         let has_moved = mem::take(&mut self.has_moved);
         if has_moved && self.queued >= UNWRITTEN_MAX / 16 {
-            // On a slow line a PING may wait long behind entries. A full socket that takes more has a living peer.
+            // On a slow network, a PING may wait long behind entries. A full socket that accepts
+            // more data proves that the peer is alive.
             self.heard_at = now;
         }
         if has_moved || self.queued == 0 {

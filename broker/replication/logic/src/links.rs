@@ -1,4 +1,5 @@
-//! All connections: one with the own broker, and one for each broker of another cluster.
+//! The pump's connections (links): one to the local broker, and one to each broker of a remote
+//! cluster.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +11,17 @@ use crate::context::Fault;
 use crate::link::{Address, Link};
 use crate::{Action, LinkId};
 
-/// Connections to one cluster. Topics on further brokers wait.
+/// Maximum number of connections to one cluster. Topics on further brokers wait.
 const LINKS_MAX: usize = 256;
-/// How long an address that could not be reached is left alone, milliseconds. Else each of its topics would dial it.
+/// How long an unreachable address is not dialed again, in milliseconds. Otherwise each of its
+/// topics would dial it.
 const REST_MS: u64 = 500;
 
 #[derive(Default)]
 pub(crate) struct Links {
     links: BTreeMap<LinkId, Link>,
     by_address: BTreeMap<Option<Address>, LinkId>,
-    /// Until when an address is not dialed, and why.
+    /// For each unreachable address, the time until which it is not dialed, and the last error.
     unreachable: BTreeMap<Option<Address>, (u64, Fault)>,
     actions: Vec<Action>,
     last_id: u64,
@@ -43,7 +45,8 @@ impl Links {
         all.filter_map(move |(address, id)| (*address.as_ref()?.cluster == *cluster).then_some(*id))
     }
 
-    /// The link to an address, or to the own broker. It takes commands at once, even if it has to be opened.
+    /// Returns the connection to `address`, or to the local broker for `None`, and opens it if
+    /// needed. The connection accepts commands immediately, even while it is being opened.
     pub(crate) fn reach(&mut self, address: Option<Address>, now: u64) -> Result<LinkId, Fault> {
         if let Some(&id) = self.by_address.get(&address) {
             self.links.entry(id).and_modify(|link| link.used_at = now);
@@ -71,14 +74,16 @@ impl Links {
         Ok(link)
     }
 
-    /// A replicator that cleans up after the end of a link may still name it.
+    /// Sends a command on a connection. Does nothing if the connection is closed, because a
+    /// replicator may still use its id while cleaning up.
     pub(crate) fn send(&mut self, id: LinkId, command: &BaseCommand) {
         if let Some(link) = self.get(id) {
             encode::command(command, link.output());
         }
     }
 
-    /// Forgets a link. Returns what its replicators are told, unless it had ended before.
+    /// Removes a connection. Returns the fault to report to its replicators, or `None` if it was
+    /// already removed.
     pub(crate) fn remove(&mut self, id: LinkId, why: &str, now: u64) -> Option<Fault> {
         let link = self.links.remove(&id)?;
         self.by_address.remove(&link.address);
@@ -94,7 +99,7 @@ impl Links {
         Some(fault)
     }
 
-    /// Has the driver close a link.
+    /// Asks the driver to close a connection.
     pub(crate) fn hang_up(&mut self, link: LinkId) {
         self.actions.push(Action::Close { link });
     }

@@ -1,4 +1,5 @@
-//! The way to a producer in another cluster: the check of the topic, the lookup, the topic's schema, PRODUCER.
+//! The steps for opening a producer on a remote cluster: checking the topic, the lookup, fetching
+//! the topic's schema, and PRODUCER.
 
 use vela_codec::replication::{STAMPS_ACCEPTED, STAMPS_OFFERED};
 use vela_engine::admin::replication::{GREETING_WANTED, Greeting, SHARES_LINK, WaitCause};
@@ -17,12 +18,13 @@ use crate::trust::{Dialect, Trust};
 use crate::wire::command;
 use crate::{Action, CheckId, LinkId};
 
-/// Redirects of one lookup. Then the replicator starts again.
+/// Maximum number of redirects per lookup, after which the replicator restarts.
 const REDIRECTS_MAX: u32 = 20;
-/// The longest URL of a broker that is followed, bytes.
+/// Maximum length in bytes of a broker URL that is followed.
 const URL_MAX: usize = 512;
 
-/// Of the two URLs that a broker names, the one with the scheme of `service`: credentials never leave TLS.
+/// Selects the broker's plain or TLS URL to match the scheme of `service`, so that credentials are
+/// never downgraded from TLS to plain text.
 pub(crate) fn matching_url<'a>(
     service: &str,
     plain: &'a str,
@@ -51,13 +53,14 @@ pub(crate) struct Opening {
     service: Service,
     step: Step,
     redirects: u32,
-    /// The newest schema of the topic on the target.
+    /// The fingerprint of the topic's newest schema on the target cluster.
     latest: Option<Fingerprint>,
     deadline: u64,
 }
 
 impl Opening {
-    /// Every attempt begins with the check. Else PRODUCER could create a topic that was deleted, with other partitions.
+    /// Starts opening a producer. Every attempt first checks the topic, because otherwise PRODUCER
+    /// could recreate a deleted topic with different partitions.
     pub(crate) fn begin(cx: &mut Context, pair: &Pair, service: Service) -> Self {
         let check = CheckId(cx.id(pair));
         cx.actions.push(Action::CheckTopic {
@@ -74,7 +77,7 @@ impl Opening {
         }
     }
 
-    /// The request that is to be answered on a link.
+    /// Returns the pending request on a connection, if any.
     pub(crate) fn request(&self) -> Option<Handle> {
         match self.step {
             Step::Check(_) => None,
@@ -98,7 +101,8 @@ impl Opening {
         Fault::overdue(cause, request, REQUEST_MS)
     }
 
-    /// A producer that comes about after all would keep its name from the next attempt.
+    /// Abandons the attempt. Closes a pending producer, because it could still be created and would
+    /// block its name for the next attempt.
     pub(crate) fn abandon(self, cx: &mut Context, pair: &Pair) {
         if let Step::Producer(producer) = self.step {
             cx.close_producer(pair, producer);
@@ -122,7 +126,7 @@ impl Opening {
         Ok(())
     }
 
-    /// Takes the answer to [`Self::request`]. Returns the producer once it is open.
+    /// Handles the response to [`Self::request`]. Returns the producer once it is open.
     pub(crate) fn answered(
         &mut self,
         cx: &mut Context,
@@ -135,7 +139,8 @@ impl Opening {
         match (self.step, peer, &answer.lookup_topic_response) {
             (Step::Lookup(_), _, Some(found)) => self.follow(cx, pair, found)?,
             (Step::Schema(request), Some(peer), _) => {
-                // An error usually says that the topic has no schema. If one was needed, PRODUCER fails.
+                // An error response usually means that the topic has no schema. If a schema is
+                // required, PRODUCER fails later.
                 let schema = answer.get_schema_response.take().and_then(|it| it.schema);
                 self.latest = schema.as_ref().map(fingerprint);
                 let name = trust.name(cx.producer_name(pair), peer.by_position);
@@ -209,7 +214,8 @@ impl Opening {
             self.look_up(cx, pair, link, found.authoritative());
             return Ok(());
         }
-        // With `schemaValidationEnforced`, Pulsar wants a schema even of a replicator. The topic's own changes nothing.
+        // With `schemaValidationEnforced`, Pulsar requires a schema even from a replicator. Use the
+        // target topic's own schema, which changes nothing there.
         self.step = Step::Schema(cx.request(pair, link, |request_id| {
             let get = CommandGetSchema {
                 request_id,
@@ -242,7 +248,8 @@ impl Opening {
                 producer_id: id,
                 request_id: id,
                 producer_name: Some(name),
-                // Entries may be encrypted. A topic that requires it still checks each one.
+                // Declare encryption, because entries may be encrypted. A topic that requires
+                // encryption still checks each entry.
                 encrypted: Some(true),
                 metadata: offers
                     .map(|key| KeyValue {

@@ -1,4 +1,5 @@
-//! The pump: it hands each event to its replicator, and keeps the timers and the account.
+//! The replication pump, which routes each event to its replicator, and manages the timers and
+//! memory accounting.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
@@ -21,19 +22,22 @@ use crate::target::{Admission, Ticket};
 use crate::wire::addressee;
 use crate::{Action, CheckId, Config, Credentials, LinkId, Target};
 
-/// Replicators that the pump serves at a time. Others wait until the engine asks again.
+/// Maximum number of active replicators. Further replicators wait until the engine requests them
+/// again.
 const REPLICATORS_MAX: usize = 262_144;
 const _: () = assert!(REPLICATORS_MAX <= 1 << SLOT_BITS);
-/// What a replicator is charged besides its name and its part of the pools, bytes.
+/// The fixed memory charge per replicator in bytes, in addition to its names and its use of the
+/// shared pools.
 const REPLICATOR_COST: usize = 1536;
-/// The size of each pool: a sixteenth of the broker's working size, up to this.
+/// Maximum size of each shared memory pool in bytes. Below this, a pool has a sixteenth of the
+/// broker's working memory.
 const POOL_MAX: u64 = 16 << 20;
-/// The time between two checks of the links, milliseconds.
+/// Interval between keep-alive checks of the connections, in milliseconds.
 const SWEEP_MS: u64 = 1_000;
-/// How long a link stays open that no replicator uses, milliseconds.
+/// How long an unused connection stays open, in milliseconds.
 const UNUSED_MS: u64 = 60_000;
 
-/// A replicator, and where the pump has it listed.
+/// A replicator, with its registrations in the pump's wake queue, timers and admission queue.
 struct Slot {
     replicator: Replicator,
     is_woken: bool,
@@ -42,7 +46,8 @@ struct Slot {
     _charge: Charge,
 }
 
-/// The replicators, and those of them that have had an event since they last advanced.
+/// All active replicators, and the queue of those that have received an event since they last
+/// advanced.
 #[derive(Default)]
 struct Replicators {
     slots: Slab<Box<Slot>>,
@@ -50,7 +55,8 @@ struct Replicators {
 }
 
 impl Replicators {
-    /// An answer may outlive its replicator. One that has taken over the slot does not know the answer's id.
+    /// Queues the replicator in slot `index` to advance, and returns it. A late response may reach
+    /// a new replicator in a reused slot, which ignores it because the id is unknown.
     fn wake(&mut self, index: usize) -> Option<&mut Replicator> {
         let slot = self.slots.get_mut(index)?;
         if !mem::replace(&mut slot.is_woken, true) {
@@ -75,7 +81,8 @@ impl Replicators {
     }
 }
 
-/// All replicators of a broker that have work. [`Pump::poll`] follows each batch of other calls.
+/// The I/O-free state machine that runs all active replicators of a broker. Call [`Pump::poll`]
+/// after each batch of other calls.
 pub struct Pump {
     cx: Context,
     replicators: Replicators,
@@ -84,12 +91,13 @@ pub struct Pump {
     timers: BTreeSet<(u64, usize)>,
     sweep_at: u64,
     account: Account,
-    /// The pools and the buffers of the links.
+    /// The memory charge for the shared pools and the connections' buffers.
     buffers: Charge,
 }
 
 impl Pump {
-    /// A pump without targets. It opens nothing until a topic is wanted.
+    /// Creates a pump without target clusters. It opens no connection until a topic has entries to
+    /// replicate.
     #[must_use]
     pub fn new(Config { cluster, account }: Config) -> Self {
         Self {
@@ -104,7 +112,8 @@ impl Pump {
         }
     }
 
-    /// The record of a cluster is new, has changed or is deleted. Its connections are closed.
+    /// Handles a cluster record that was added, changed or deleted (`None`), and closes that
+    /// cluster's connections.
     pub fn set_target(&mut self, cluster: &str, target: Option<Target>, now: Now) {
         self.cx.now = now.ms;
         let admission = self.targets.entry(cluster.into()).or_default();
@@ -119,25 +128,29 @@ impl Pump {
         );
     }
 
-    /// Like [`Self::set_target`] for a record that cannot be used. Its replicators report `why`.
+    /// Like [`Self::set_target`], for an invalid cluster record. The cluster's replicators report
+    /// `why` as their reason for waiting.
     pub fn reject_target(&mut self, cluster: &str, why: &str, now: Now) {
         self.set_target(cluster, None, now);
         self.targets.entry(cluster.into()).or_default().reject(why);
     }
 
-    /// The broker is about to stop: nothing more is sent, so that its next start sends nothing twice.
+    /// Prepares for shutdown by sending no further entries, so that the next startup sends no entry
+    /// twice.
     pub fn drain(&mut self) {
         self.cx.draining.get_or_insert_default();
         self.replicators.wake_all(|_| true, |_| ());
     }
 
-    /// Whether, after [`Self::drain`], all receipts are in and the engine has their acknowledgments.
+    /// Returns whether, after [`Self::drain`], all receipts have arrived and the engine has
+    /// received their acknowledgments.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.pairs.is_empty() && self.cx.draining.as_ref().is_some_and(BTreeSet::is_empty)
     }
 
-    /// A cursor has work and no reader. If the pump has no room for it, it reports that and has to be asked again.
+    /// Starts a replicator for a cursor that has a backlog and no reader. If the pump has no
+    /// capacity, it reports that, and the engine must request the replicator again.
     pub fn want(&mut self, topic: TopicName, cluster: &str, now: Now) {
         self.cx.now = now.ms;
         let key = (topic.clone(), Arc::<str>::from(cluster));
@@ -176,7 +189,7 @@ impl Pump {
         }
     }
 
-    /// The answer to [`Action::OpenLocal`] or [`Action::Dial`].
+    /// Reports that the connection of an [`Action::OpenLocal`] or [`Action::Dial`] is open.
     pub fn opened(&mut self, link: LinkId, credentials: Option<Credentials>, now: Now) {
         self.cx.now = now.ms;
         if let Some(link) = self.cx.links.get(link) {
@@ -184,14 +197,14 @@ impl Pump {
         }
     }
 
-    /// The answer to [`Action::Authenticate`].
+    /// Provides the credentials that an [`Action::Authenticate`] requested.
     pub fn authenticated(&mut self, link: LinkId, credentials: Option<Credentials>) {
         if let Some(link) = self.cx.links.get(link) {
             link.respond(credentials);
         }
     }
 
-    /// The answer to [`Action::CheckTopic`]. An error is a sentence for operators.
+    /// Provides the result of an [`Action::CheckTopic`]. An error is a message for operators.
     pub fn checked(&mut self, check: CheckId, result: Result<(), String>, now: Now) {
         self.cx.now = now.ms;
         if let Some(replicator) = self.replicators.wake(slot_of(check.0)) {
@@ -199,20 +212,21 @@ impl Pump {
         }
     }
 
-    /// A socket has taken bytes of [`Action::Write`].
+    /// Reports that a socket has accepted `bytes` bytes of an [`Action::Write`].
     pub fn written(&mut self, link: LinkId, bytes: usize) {
         if let Some(link) = self.cx.links.get(link) {
             link.written(bytes);
         }
     }
 
-    /// A connection has ended, or could not be made.
+    /// Reports that a connection has closed or could not be opened.
     pub fn closed(&mut self, link: LinkId, why: &str, now: Now) {
         self.cx.now = now.ms;
         self.end_link(link, why);
     }
 
-    /// Bytes have arrived. Every link is always to be read. The pump keeps no slice of `bytes`.
+    /// Processes bytes received on a connection. The driver must always keep reading every
+    /// connection. The pump keeps no slice of `bytes`.
     pub fn received(&mut self, link: LinkId, bytes: Bytes, now: Now) {
         self.cx.now = now.ms;
         if let Some(state) = self.cx.links.get(link) {
@@ -224,7 +238,8 @@ impl Pump {
         }
     }
 
-    /// When to call [`Self::poll`] even without an event, in [`Now::ms`].
+    /// Returns the time, in [`Now::ms`], at which [`Self::poll`] must be called even without an
+    /// event.
     #[must_use]
     pub fn deadline(&self) -> Option<u64> {
         let timer = self.timers.first().map(|(at, _)| *at);
@@ -233,7 +248,8 @@ impl Pump {
         dials.chain(timer).chain(sweep).min()
     }
 
-    /// Does what the events since the last call and the time allow, and returns what the driver is to do, in order.
+    /// Processes the events since the last call and the expired timers. Returns the actions that
+    /// the driver must perform, in order.
     #[must_use]
     pub fn poll(&mut self, now: Now) -> Vec<Action> {
         self.cx.now = now.ms;
@@ -255,7 +271,8 @@ impl Pump {
         mem::take(&mut cx.actions)
     }
 
-    /// Those that have waited for room on a link come first, so that a busy topic cannot keep it from them.
+    /// Returns the next replicator to advance. Replicators that were waiting for capacity on a
+    /// connection come first, so that a busy topic cannot starve them.
     fn next_to_advance(&mut self) -> Option<usize> {
         if let Some(slot) = self.cx.links.each().find_map(|(_, link)| link.unblock()) {
             return Some(slot);
@@ -284,9 +301,10 @@ impl Pump {
         }
     }
 
-    /// Advances a replicator, and lists it where its new state belongs.
+    /// Advances a replicator, and updates its timer and admission queue entries to match its new
+    /// state.
     fn advance(&mut self, index: usize) {
-        // A link may still list a replicator that has ended.
+        // A connection may still list a replicator that has ended.
         let Some(slot) = self.replicators.slots.get_mut(index) else {
             return;
         };

@@ -1,7 +1,10 @@
-//! The consumer of a replicator's cursor. Its permits are bytes.
+//! The consumer that reads a replicator's cursor on the local broker. Its flow permits are counted
+//! in bytes.
 //!
-//! All readers share one session, which is always read. An entry that cannot be sent yet is held in a pool. If that is
-//! full, the reader has a gap and takes no more entries. It still acknowledges; the next one starts at the cursor again.
+//! All readers share one session, which is never paused. An entry that cannot be sent yet is held
+//! in a memory pool. If the pool is full, the reader drops the entry and accepts no more, which
+//! leaves a *gap*. The reader still sends acknowledgments, and its successor starts again at the
+//! cursor.
 
 use std::collections::VecDeque;
 
@@ -16,17 +19,19 @@ use crate::context::{Context, Fault, Handle, Pair, REQUEST_MS};
 use crate::trust::Origin;
 use crate::wire::command;
 
-/// The permits of a reader, bytes. They double with use while the pool has room, and halve while it has little.
+/// The bounds of a reader's flow permits, in bytes. The permits double with each refill while the
+/// pool has capacity, and halve while it is low.
 const AHEAD_MIN: usize = 2 << 10;
 const AHEAD_MAX: usize = 2 << 20;
-/// How long receipts are gathered for one ACK, milliseconds.
+/// How long receipts are batched into one ACK, in milliseconds.
 const ACK_MS: u64 = 10;
-/// Entries in one individual ACK.
+/// Maximum number of entries in one individual ACK.
 const ACK_IDS: usize = 256;
-/// What a held entry takes besides its bytes.
+/// The memory overhead in bytes of an entry that is buffered until it can be sent.
 const HELD_COST: usize = 96;
 
-/// The messages that are lost if this entry is not sent. That of a persistent topic is read again.
+/// Returns the number of messages that are lost if this entry is not sent. That is 0 for a
+/// persistent topic, whose entries are read again.
 fn lost_with(pair: &Pair, data: &[u8]) -> u64 {
     if pair.is_persistent() {
         return 0;
@@ -39,15 +44,15 @@ fn lost_with(pair: &Pair, data: &[u8]) -> u64 {
 
 pub(crate) struct Reader {
     consumer: Handle,
-    /// When SUBSCRIBE is overdue; `None` once it is answered.
+    /// The deadline for the response to SUBSCRIBE, or `None` once the response has arrived.
     open_by: Option<u64>,
-    /// The permits that the broker is to have; 0 before the first FLOW.
+    /// The target number of permits at the broker, or 0 before the first FLOW.
     ahead: usize,
-    /// Those that it has. The last entry may overdraw them.
+    /// The permits that the broker currently has. The last entry may overdraw them.
     permits: i64,
     held: VecDeque<(Origin, Box<[u8]>)>,
     has_gap: bool,
-    /// The next cumulative ACK, and when it is due.
+    /// The position for the next cumulative ACK, and the time at which it is due.
     ack: Option<(Position, u64)>,
 }
 
@@ -93,17 +98,19 @@ impl Reader {
         self.open_by.is_some_and(|at| at <= now)
     }
 
-    /// Whether it may have moved away from the cursor.
+    /// Returns whether the reader has granted permits, so that its read position may be ahead of
+    /// the cursor.
     pub(crate) fn has_begun(&self) -> bool {
         self.ahead > 0
     }
 
-    /// Whether it has received entries that are not sent.
+    /// Returns whether the reader has received entries that have not been sent to the target.
     pub(crate) fn is_behind(&self) -> bool {
         self.has_gap || !self.held.is_empty()
     }
 
-    /// Whether everything before its gap is sent.
+    /// Returns whether the reader has dropped entries and has sent all entries before them, so that
+    /// it must be replaced.
     pub(crate) fn is_spent(&self) -> bool {
         self.has_gap && self.held.is_empty()
     }
@@ -112,13 +119,14 @@ impl Reader {
         self.open_by.or(self.ack.map(|(_, at)| at))
     }
 
-    /// Tops up the permits once half are used.
+    /// Grants more permits once half of the permits are used.
     pub(crate) fn grant(&mut self, cx: &mut Context, pair: &Pair) {
         if !self.is_open() || self.is_behind() || self.permits > self.ahead as i64 / 2 {
             return;
         }
         let ahead = match cx.pools.held < cx.pools.size / 2 {
-            // The broker drops what a non-persistent topic has no permits for.
+            // A non-persistent topic always gets the maximum, because the broker drops entries for
+            // which there are no permits.
             _ if !pair.is_persistent() => AHEAD_MAX,
             true => self.ahead * 2,
             false => self.ahead / 2,
@@ -138,7 +146,8 @@ impl Reader {
         self.permits -= i64::from(permits);
     }
 
-    /// Keeps a copy of an entry, if the pool has room. Returns the messages that are lost.
+    /// Buffers a copy of an entry if the pool has capacity. Returns the number of messages that are
+    /// lost otherwise.
     pub(crate) fn hold(
         &mut self,
         cx: &mut Context,
@@ -156,7 +165,7 @@ impl Reader {
         0
     }
 
-    /// Hands out the held entries for as long as they are taken.
+    /// Passes the buffered entries to `take` in order, until `take` returns false.
     pub(crate) fn release(
         &mut self,
         cx: &mut Context,
@@ -172,7 +181,7 @@ impl Reader {
         self.held = VecDeque::new();
     }
 
-    /// Everything up to `position` has arrived.
+    /// Schedules a cumulative ACK, because the target has confirmed all entries up to `position`.
     pub(crate) fn confirm(&mut self, position: Position, now: u64) {
         self.ack = Some((position, self.ack.map_or(now + ACK_MS, |(_, at)| at)));
     }
@@ -205,7 +214,8 @@ impl Reader {
         cx.links.send(self.consumer.link, &command!(Ack, ack, ack));
     }
 
-    /// Returns the messages that are lost.
+    /// Sends the pending ACK and closes the consumer. Returns the number of buffered messages that
+    /// are lost.
     pub(crate) fn close(mut self, cx: &mut Context, pair: &Pair) -> u64 {
         let lost = self.held.iter().map(|it| lost_with(pair, &it.1)).sum();
         self.release(cx, |_, _, _| true);

@@ -1,5 +1,5 @@
-//! One topic on its way to one cluster. Every failure has the same cure: close the producer, pause, and start again at
-//! the cursor.
+//! The state machine that replicates one topic to one cluster. Every failure is handled in the same
+//! way: close the producer, back off, and restart from the cursor.
 
 use std::mem;
 
@@ -17,18 +17,21 @@ use crate::target::{Service, Ticket};
 use crate::trust::{Origin, Trust};
 use crate::{Action, CheckId, LinkId};
 
-/// How long a persistent topic may be quiet before the pump lets go of it, milliseconds.
+/// How long a persistent topic may be idle before its replicator is closed, in milliseconds.
 const QUIET_MS: u64 = 60_000;
-/// How long a producer must be quiet for earlier failures to be over, milliseconds. A receipt ends them at once.
+/// How long an idle producer must stay open before the failure count is reset, in milliseconds. A
+/// receipt resets the count immediately.
 const SETTLED_MS: u64 = 2_000;
-/// Failures in a row until a warning, and between two: about 1.5 seconds, and 10 minutes.
+/// The number of consecutive failures before the first warning (about 1.5 seconds), and between
+/// later warnings (about 10 minutes).
 const WARN_AFTER: u32 = 5;
 const WARN_EVERY: u32 = 200;
-/// Warnings of all replicators in a second. Further ones are logged at the level `debug`.
+/// Maximum number of warnings per second from all replicators. Further warnings are logged at
+/// `debug` level.
 const WARNINGS_MAX: u32 = 10;
 
 enum Stage {
-    /// It pauses until this time.
+    /// The replicator is backing off until this time.
     Pausing(u64),
     Subscribing,
     Queued(Ticket),
@@ -42,15 +45,17 @@ pub(crate) struct Replicator {
     stage: Stage,
     reader: Option<Reader>,
     trust: Trust,
-    /// The last entry that has arrived. Its ACK is lost if the broker closes the reader.
+    /// The last entry that the target has confirmed. It is kept because its ACK is lost if the
+    /// local broker closes the reader.
     confirmed: Option<Origin>,
-    /// The service URL that TOPIC_MIGRATED has named.
+    /// The service URL from a TOPIC_MIGRATED command.
     migrated_to: Option<String>,
     failures: u32,
     state: Option<ReplicatorState>,
-    /// See [`Report::dropped`].
+    /// The number of dropped messages that are not reported yet. See [`Report::dropped`].
     dropped: u64,
-    /// See [`Report::greeting`].
+    /// The target's state from its response to PRODUCER, until it is reported. See
+    /// [`Report::greeting`].
     greeting: Option<Greeting>,
 }
 
@@ -78,7 +83,8 @@ impl Replicator {
         matches!(self.stage, Stage::Ended)
     }
 
-    /// Its ticket, while it waits for admission or opens its producer.
+    /// Returns the replicator's admission ticket while it is queued for admission or is opening its
+    /// producer.
     pub(crate) fn ticket(&self) -> Option<Ticket> {
         match self.stage {
             Stage::Queued(ticket) | Stage::Opening(ticket, _) => Some(ticket),
@@ -90,7 +96,8 @@ impl Replicator {
         self.reader.as_ref().map(Reader::consumer)
     }
 
-    /// Its producer, or its request on the way to one.
+    /// Returns the handle of the replicator's producer, or of its pending request while the
+    /// producer is being opened.
     fn remote(&self) -> Option<Handle> {
         match &self.stage {
             Stage::Opening(_, opening) => opening.request(),
@@ -104,7 +111,8 @@ impl Replicator {
         handles.any(|handle| handle.link == link)
     }
 
-    /// When a producer that stays quiet counts as sound, or after that, is closed.
+    /// Returns the idle deadline: after earlier failures, the time at which the producer counts as
+    /// healthy, and otherwise the time at which it is closed.
     fn quiet_until(&self) -> Option<u64> {
         let (Stage::Sending(sender), Some(reader)) = (&self.stage, &self.reader) else {
             return None;
@@ -127,7 +135,8 @@ impl Replicator {
         own.into_iter().chain(reader).min()
     }
 
-    /// Does what its state and the time allow. It follows every event.
+    /// Performs all steps that the replicator's state and the current time allow. Called after
+    /// every event.
     pub(crate) fn advance(&mut self, cx: &mut Context) {
         let awaits_receipts = matches!(&self.stage, Stage::Sending(it) if it.awaits_receipts());
         if cx.draining.is_some() && !awaits_receipts {
@@ -172,10 +181,12 @@ impl Replicator {
             Stage::Pausing(_) | Stage::Ended => (false, false),
             Stage::Sending(sender) => {
                 let has_room = sender.has_room(cx, &self.pair);
-                // A new reader starts at the cursor, which has to pass all that was sent.
+                // A new reader starts at the cursor, so subscribe only after all sent entries are
+                // confirmed.
                 (has_room && sender.quiet_since().is_some(), has_room)
             }
-            // What a non-persistent topic gets during the first opening is held.
+            // While the producer is first being opened, a non-persistent topic's entries are
+            // already read and buffered.
             _ => (true, !self.pair.is_persistent() && self.state.is_none()),
         };
         if may_subscribe && self.reader.as_ref().is_none_or(Reader::is_spent) {
@@ -205,13 +216,15 @@ impl Replicator {
 
     pub(crate) fn admitted(&mut self, cx: &mut Context, mut service: Service) {
         if let Stage::Queued(ticket) = self.stage {
-            // After a failure the old cluster is asked again, which may name another address by then.
+            // Use the migration URL only once. After a failure the old cluster is asked again, and
+            // may name a different address by then.
             service.url = self.migrated_to.take().unwrap_or(service.url);
             self.stage = Stage::Opening(ticket, Opening::begin(cx, &self.pair, service));
         }
     }
 
-    /// The record of its target has changed. An opening would go on with the old URL.
+    /// Handles a change of the target cluster's record. Restarts an opening in progress, which
+    /// would otherwise continue with the old URL.
     pub(crate) fn target_changed(&mut self, cx: &mut Context) {
         self.migrated_to = None;
         if matches!(self.stage, Stage::Opening(..)) {
@@ -269,7 +282,8 @@ impl Replicator {
             let Some(last) = sender.receipt(cx, &mut self.trust, receipt) else {
                 return;
             };
-            // The cursor for a Vela may be reset to fill a gap.
+            // Do not remember the position for a Vela target, because its cursor may be reset to
+            // fill a gap.
             self.confirmed = Some(last).filter(|_| !sender.is_idempotent());
             if let Some(reader) = &mut self.reader {
                 reader.confirm(last.position, cx.now);
@@ -280,7 +294,8 @@ impl Replicator {
         }
     }
 
-    /// Takes any other command. One for a request, producer or consumer that was given up has no effect.
+    /// Handles any command other than a message or receipt. A command for an abandoned request,
+    /// producer or consumer is ignored.
     pub(crate) fn command(&mut self, cx: &mut Context, to: Handle, command: BaseCommand) {
         let mut outcome = Ok(());
         if self.consumer() == Some(to) {
@@ -299,7 +314,8 @@ impl Replicator {
         use ServerError::{ServiceNotReady, SubscriptionNotFound, TopicNotFound};
         if let (Type::Success, Some(reader)) = (command.r#type(), &mut self.reader) {
             reader.opened();
-            // The state does not survive a move or an unload of the topic.
+            // Report the state again, because the engine loses it when the topic is moved or
+            // unloaded.
             self.report_again(cx);
             return Ok(());
         }
@@ -307,7 +323,8 @@ impl Replicator {
         self.lose_reader(cx);
         match command.error.as_ref().map(|error| error.error()) {
             None if was_open => {}
-            // The engine asks again if the cursor is still this broker's.
+            // End the replicator. The engine requests it again if this broker still owns the
+            // cursor.
             Some(TopicNotFound | SubscriptionNotFound | ServiceNotReady) => self.end(cx),
             _ => return Err(Fault::answered(WaitCause::Source, command)),
         }
@@ -332,14 +349,16 @@ impl Replicator {
                 {
                     self.stage = Stage::Sending(Box::new(sender));
                     self.greeting = Some(greeting);
-                    // An entry that stopped the last producer may stop this one too.
+                    // Do not report the replicator as connected yet if an entry stopped the
+                    // previous producer, because it may stop this producer too.
                     let state = &self.state;
                     if !matches!(state, Some(ReplicatorState::Waiting { entry: Some(_), .. })) {
                         self.report_connected(cx);
                     }
                 }
             }
-            // The topic may have been deleted there, and only another entry is a reason to create it again.
+            // The topic may have been deleted on the target. End the replicator, so that only a new
+            // entry recreates the topic.
             (Stage::Sending(_), None) if is_quiet && command.close_producer.is_some() => {
                 self.end(cx)
             }
@@ -357,7 +376,7 @@ impl Replicator {
     ) -> Result<(), Fault> {
         let old = cx.links.get(link).map_or("", |link| link.name());
         let url = matching_url(old, to.broker_service_url(), to.broker_service_url_tls())?;
-        // A service URL may list several hosts. They are tried in turn.
+        // A service URL may list several hosts, which are tried in rotation.
         let (scheme, hosts) = url.split_once("://").unwrap_or_default();
         let turn = self.failures as usize / 2 % hosts.split(',').count();
         let host = hosts.split(',').nth(turn).unwrap_or(hosts);
@@ -366,7 +385,7 @@ impl Replicator {
         Err(Fault::new(WaitCause::Connection, text))
     }
 
-    /// A link that it [uses](Self::uses) has ended.
+    /// Handles the closing of a connection that the replicator [uses](Self::uses).
     pub(crate) fn link_ended(&mut self, cx: &mut Context, link: LinkId, fault: &Fault) {
         if self.consumer().is_some_and(|it| it.link == link) {
             let was_open = self.reader.as_ref().is_some_and(Reader::is_open);
@@ -378,7 +397,8 @@ impl Replicator {
         self.restart(cx, Some(fault.clone()));
     }
 
-    /// The next reader may find a new topic of the same name.
+    /// Closes the reader and forgets the schema versions, because the next reader may find a new
+    /// topic of the same name.
     fn lose_reader(&mut self, cx: &mut Context) {
         self.close_reader(cx);
         if let Stage::Sending(sender) = &mut self.stage {
@@ -392,7 +412,8 @@ impl Replicator {
         }
     }
 
-    /// Closes the producer. Returns why it had stopped, which says more than how it ended.
+    /// Closes the producer and enters the stage `next`. Returns the fault that stopped the
+    /// producer, which is more informative than the event that ended it.
     fn leave_stage(&mut self, cx: &mut Context, next: Stage) -> Option<Fault> {
         match mem::replace(&mut self.stage, next) {
             Stage::Opening(_, opening) => opening.abandon(cx, &self.pair),
@@ -432,7 +453,8 @@ impl Replicator {
         self.report_connected(cx);
     }
 
-    /// Reports why it waits. A non-persistent topic gives up what it holds, for the wait may be long.
+    /// Reports why the replicator is waiting. A non-persistent topic drops its buffered entries,
+    /// because the wait may be long.
     pub(crate) fn wait(&mut self, cx: &mut Context, Fault { cause, text, entry }: Fault) {
         if self.reader.as_ref().is_some_and(Reader::has_begun) {
             self.close_reader(cx);
@@ -440,7 +462,7 @@ impl Replicator {
         self.report(cx, ReplicatorState::Waiting { cause, text, entry });
     }
 
-    /// A failure that passes by itself, such as the move of a topic, is no warning.
+    /// Logs a failure. A transient failure, such as a topic move, is logged only at `debug` level.
     fn log(&self, cx: &mut Context, fault: &Fault) {
         let (topic, cluster) = (self.pair.topic.as_str(), &*self.pair.cluster);
         let (entry, reason) = (fault.entry.map(tracing::field::display), &fault.text);

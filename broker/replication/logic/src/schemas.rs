@@ -1,6 +1,8 @@
-//! The target's number for each schema version of the source. A schema travels with the first entry that uses it.
+//! Maps the source cluster's schema versions to the target's versions. A schema is registered on
+//! the target when the first entry uses it.
 //!
-//! A target checks each schema against its newest, as the source did. So a Vela first gets the earlier versions, in their order.
+//! A target checks each schema for compatibility with its newest schema, as the source did. A Vela
+//! target therefore first receives the earlier versions, in order.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
@@ -15,16 +17,18 @@ use crate::LinkId;
 use crate::context::{Context, Fault, Handle, Pair, REQUEST_MS};
 use crate::wire::command;
 
-/// Versions that a producer remembers. Then it asks again for the one that it learned first.
+/// Maximum number of schema versions that a producer caches. Beyond that, the oldest mapping is
+/// evicted and requested again when needed.
 const VERSIONS_MAX: usize = 32;
 
-/// A version as entries have it.
+/// A schema version as encoded in message metadata.
 pub(crate) type Version = [u8; 8];
 
-/// Earlier versions that go before a schema. Those before them are left out.
+/// Maximum number of earlier versions that are registered before a schema. Older versions are
+/// skipped.
 const EARLIER_MAX: u64 = 64;
 
-/// Tells schemas apart.
+/// A hash that identifies a schema's type and definition.
 pub(crate) type Fingerprint = u64;
 
 pub(crate) fn fingerprint(schema: &Schema) -> Fingerprint {
@@ -33,11 +37,12 @@ pub(crate) fn fingerprint(schema: &Schema) -> Fingerprint {
 
 struct Question {
     version: Version,
-    /// The earlier version that the request is about instead.
+    /// The earlier schema version that is currently being registered ahead of `version`, if any.
     earlier: Option<u64>,
-    /// The entry that waits for the answer.
+    /// The entry that is waiting for the schema version.
     entry: Position,
-    /// GET_SCHEMA to the own broker, and then GET_OR_CREATE_SCHEMA to the target.
+    /// The pending request: first GET_SCHEMA to the local broker, and then GET_OR_CREATE_SCHEMA to
+    /// the target.
     request: Handle,
     deadline: u64,
     /// Whether a new entry has arrived since the request.
@@ -45,15 +50,17 @@ struct Question {
 }
 
 pub(crate) struct Schemas {
-    /// The versions below this were offered to the target; `None` if it gets only those that are used.
+    /// All versions below this have been offered to the target. `None` if the target gets only the
+    /// versions that entries use.
     offered: Option<u64>,
-    /// The newest schema of the target when the producer was opened.
+    /// The fingerprint of the target's newest schema when the producer was opened.
     latest: Option<Fingerprint>,
     known: Vec<(Version, Option<Version>)>,
-    /// Versions that the source has erased. They map to none, for their numbers may mean other schemas in the target.
+    /// The versions that were deleted on the source. Their entries are sent without a version,
+    /// because those numbers may denote other schemas on the target.
     erased: Vec<Version>,
     question: Option<Question>,
-    /// The last entry that has arrived.
+    /// The position of the newest entry that has arrived from the source.
     newest: Option<Position>,
 }
 
@@ -73,8 +80,9 @@ impl Schemas {
         *self = Self::new(self.offered.is_some(), self.latest);
     }
 
-    /// The source gives an erased number to its next schema, so a new entry may mean that one.
-    /// The entries of a non-persistent topic have no position.
+    /// Records a new entry, and forgets the deleted versions, because the source reuses a deleted
+    /// version number for its next schema. `position` is `None` for entries of a non-persistent
+    /// topic.
     pub(crate) fn entry_arrived(&mut self, position: Option<Position>) {
         if position.is_some() && position <= self.newest {
             return;
@@ -119,7 +127,8 @@ impl Schemas {
         self.fetch(cx, pair, (version, entry), None)
     }
 
-    /// Goes on with the next earlier version that the target may lack, or else with the wanted one.
+    /// Fetches the next earlier schema version that the target may lack, or else the requested
+    /// version.
     fn fetch_next(
         &mut self,
         cx: &mut Context,
@@ -168,7 +177,7 @@ impl Schemas {
         Ok(())
     }
 
-    /// Takes the answer to [`Self::request`].
+    /// Handles the response to [`Self::request`].
     pub(crate) fn answered(
         &mut self,
         cx: &mut Context,
@@ -187,7 +196,7 @@ impl Schemas {
                     .is_none_or(|it| it.r#type() == schema::Type::None)
             });
         if let Some(earlier) = question.earlier.filter(|_| is_offered) {
-            // No entry waits for this one, so it may be refused.
+            // No entry is waiting for this earlier version, so a rejection is ignored.
             self.offered = Some(earlier + 1);
             return self.fetch_next(cx, pair, &question);
         }
@@ -197,7 +206,9 @@ impl Schemas {
             return Ok(());
         }
         let Some(schema) = fetched(answer).map_err(|fault| fault.at(entry))? else {
-            // Otherwise the entry asks again. The reader gets no permits meanwhile, so that ends.
+            // If a new entry has arrived since the request, the version may exist by now, so the
+            // entry asks again. That terminates, because the reader gets no permits in the
+            // meantime.
             if !question.is_overtaken {
                 remember(&mut self.erased, question.version);
             }
@@ -211,7 +222,7 @@ impl Schemas {
             return self.fetch_next(cx, pair, &question);
         }
         if cx.links.get(target).is_some_and(|link| link.is_congested()) {
-            // The entry asks again when the link has room.
+            // The entry requests its schema again when the connection has capacity.
             return Ok(());
         }
         let producer_name = Some(cx.producer_name(pair));

@@ -1,4 +1,5 @@
-//! An open producer: which entry may go now, its SEND, and what the answers mean.
+//! A replicator's open producer on the target: decides when an entry may be sent, encodes its SEND,
+//! and interprets the responses.
 
 use bytes::BytesMut;
 use vela_codec::encode::{self, SendHead};
@@ -14,26 +15,30 @@ use crate::link::Peer;
 use crate::schemas::Schemas;
 use crate::trust::{Dialect, Origin, Trust};
 
-/// How long the oldest entry may be without a receipt, milliseconds. Then the replicator starts again.
+/// How long the oldest in-flight entry may wait for a receipt before the replicator restarts, in
+/// milliseconds.
 const RECEIPT_MS: u64 = 60_000;
-/// What Pulsar's error says when an entry comes again while it is being written. That is no refusal.
+/// The text of Pulsar's error for an entry that is resent while it is still being written. This
+/// error is not a rejection.
 const BEING_WRITTEN: &str = "Cannot determine whether the message is a duplicate";
 
-/// Why a producer sends no more. It ends when all its SENDs are answered, so that none of them is sent twice.
+/// The reason why a producer has stopped sending. The producer is closed only after all its SENDs
+/// have responses, so that no entry is sent twice.
 enum Stop {
     Fault(Fault),
     Refusal(ServerError, Fault),
-    /// The next producer is named after this entry, or has the usual name.
+    /// The next producer uses a name derived from this entry, or the normal name for `None`.
     Rename(Option<Origin>),
-    /// The next producer uses another link.
+    /// The target rate-limits the topic, so the next producer uses a separate connection.
     Slowed,
 }
 
-/// What a producer leaves behind.
+/// The result of closing a replicator's producer.
 pub(crate) struct Ending {
-    /// Why it had stopped sending, if by a fault.
+    /// The fault that stopped the producer, if any.
     pub(crate) fault: Option<Fault>,
-    /// Entries beyond the cursor that must not be sent again.
+    /// The entries beyond the cursor that must be acknowledged individually, so that they are not
+    /// sent again.
     pub(crate) done: Vec<Position>,
 }
 
@@ -43,12 +48,13 @@ pub(crate) struct Sender {
     dialect: Dialect,
     flight: Flight,
     schemas: Schemas,
-    /// The target wants each stamp in its entry too.
+    /// Whether the target requires each entry's metadata to include the stamp, which identifies the
+    /// entry's source ledger.
     stores_stamps: bool,
     stop: Option<Stop>,
-    /// The size of the largest entry that the target has accepted.
+    /// The size in bytes of the largest entry that the target has accepted.
     accepted: u32,
-    /// When the oldest entry last changed.
+    /// The time at which the oldest in-flight entry last changed.
     moved_at: u64,
 }
 
@@ -78,12 +84,12 @@ impl Sender {
         self.producer
     }
 
-    /// Whether the target recognises any entry that it has.
+    /// Returns whether the target reliably detects every entry that it has already stored.
     pub(crate) fn is_idempotent(&self) -> bool {
         self.dialect == Dialect::Stamps
     }
 
-    /// Since when it has had nothing to wait for.
+    /// Returns the time since which the producer has had no entries or schema requests in flight.
     pub(crate) fn quiet_since(&self) -> Option<u64> {
         let is_quiet = self.flight.is_empty() && self.schemas.request().is_none();
         is_quiet.then_some(self.moved_at)
@@ -125,7 +131,8 @@ impl Sender {
             .entry_arrived(pair.is_persistent().then_some(position));
     }
 
-    /// If there is none, an answer or the link wakes the replicator.
+    /// Returns whether an entry may be sent now. If not, a response or freed connection capacity
+    /// wakes the replicator later.
     pub(crate) fn has_room(&self, cx: &mut Context, pair: &Pair) -> bool {
         self.stop.is_none()
             && cx.draining.is_none()
@@ -134,7 +141,7 @@ impl Sender {
             && (cx.links.get(self.producer.link)).is_some_and(|link| link.admits(pair.slot))
     }
 
-    /// Sends an entry. False if it has to wait.
+    /// Sends an entry. Returns false if the entry must wait.
     pub(crate) fn offer(
         &mut self,
         cx: &mut Context,
@@ -169,7 +176,8 @@ impl Sender {
         let metadata = entry.metadata.unwrap_or_default();
         let view = MetadataView::parse_inline(metadata).map_err(unreadable)?;
         let (mut schema_version, at) = (view.schema_version, origin.position);
-        // A shorter version names no schema in either cluster.
+        // A schema version shorter than 8 bytes denotes no schema in either cluster, and is passed
+        // on unchanged.
         if let Some(&version) = schema_version.and_then(|bytes| bytes.first_chunk()) {
             let Some(theirs) = self.schemas.find(version) else {
                 return self.schemas.ask(cx, pair, version, at).map(|()| false);
@@ -215,8 +223,10 @@ impl Sender {
         Ok(true)
     }
 
-    /// Pulsar lets entries pass one that is too large for the topic, and does not tell that limit. So an entry of an
-    /// untried size is followed only by those that would be refused with it. Chunks are exempt from the limit.
+    /// Returns whether `next` may be sent while earlier entries are in flight. Pulsar lets later
+    /// entries overtake an entry that exceeds the topic's size limit, and does not reveal that
+    /// limit. So an entry of an untried size is followed only by entries that would be rejected
+    /// too. Chunks are exempt from the limit.
     fn may_follow(&self, trust: &Trust, next: &Sent) -> bool {
         let Some(last) = self.flight.last() else {
             return true;
@@ -228,7 +238,8 @@ impl Sender {
         is_safe && !trust.isolates(last.origin)
     }
 
-    /// A frame that is too large is not sent: the target would close the link of all topics.
+    /// Writes the SEND header. Fails instead if the frame is too large, because the target would
+    /// close the connection that all topics share.
     fn write_head(&self, out: &mut BytesMut, sent: &Sent, num_messages: i32) -> Result<(), Fault> {
         let head = SendHead {
             producer_id: self.producer.id,
@@ -251,7 +262,7 @@ impl Sender {
         Err(Fault::new(WaitCause::Entry, text))
     }
 
-    /// Takes a receipt. Returns how far the cursor may move, if it may.
+    /// Handles a receipt. Returns the entry up to which the cursor may advance, if any.
     pub(crate) fn receipt(
         &mut self,
         cx: &mut Context,
@@ -295,7 +306,7 @@ impl Sender {
         }
     }
 
-    /// Takes a command that may be the answer about a schema.
+    /// Handles a command that may be the response to a pending schema request.
     pub(crate) fn answered(
         &mut self,
         cx: &mut Context,
@@ -331,7 +342,8 @@ impl Sender {
                     let position = first.origin.position;
                     trust.refuse(position, refused.last().unwrap_or(first).origin.position);
                     fault.entry = Some(position);
-                    // Later markers take the place of one that the target will never accept.
+                    // Skip a marker that the target will never accept, because later markers
+                    // supersede it.
                     if first.kind == Kind::Marker && code != ServerError::PersistenceError {
                         done.push(position);
                     }

@@ -1,6 +1,8 @@
-//! Another cluster, and the replicators that wait to open a producer there.
+//! Admission control per target cluster: the queue of replicators that are waiting to open a
+//! producer there.
 //!
-//! Nobody is admitted while no service URL answers, so an outage costs the same for one topic as for ten thousand.
+//! No replicator is admitted while no service URL is reachable, so an outage costs the same for one
+//! topic as for ten thousand.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,10 +13,11 @@ use crate::context::{Context, Fault, pause_ms};
 use crate::link::Address;
 use crate::{LinkId, Target};
 
-/// Replicators that open their producers in one cluster at a time. Others wait. Those that fail again and again get half.
+/// Maximum number of replicators that concurrently open producers on one cluster. Repeatedly
+/// failing replicators may use only half of this limit.
 pub(crate) const OPENINGS_MAX: usize = 256;
 
-/// A place in the queue.
+/// A replicator's position in the admission queue of its target cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Ticket {
     pub(crate) keeps_failing: bool,
@@ -22,7 +25,7 @@ pub(crate) struct Ticket {
     pub(crate) slot: usize,
 }
 
-/// Where a lookup begins.
+/// The service URL and listener name with which a lookup starts.
 pub(crate) struct Service {
     pub(crate) url: String,
     pub(crate) listener: Option<String>,
@@ -31,14 +34,15 @@ pub(crate) struct Service {
 #[derive(Default)]
 pub(crate) struct Admission {
     target: Target,
-    /// Why the cluster's record cannot be used.
+    /// The reason why the cluster's record is invalid, if it is.
     rejection: Option<Fault>,
-    /// Which of the URLs is in use, and the link to it.
+    /// The index of the service URL in use, and the connection to that URL.
     turn: usize,
     link: Option<LinkId>,
     failures: u32,
     dial_at: Option<u64>,
-    /// Why nobody is admitted, and whether the queue has yet to hear of it.
+    /// The reason why no replicator is admitted, and whether the queued replicators still have to
+    /// be notified of it.
     fault: Option<Fault>,
     is_news: bool,
     queue: BTreeSet<Ticket>,
@@ -60,7 +64,7 @@ impl Admission {
         self.queue.insert(ticket);
     }
 
-    /// The holder of the ticket no longer waits or opens.
+    /// Removes a replicator that is no longer queued or opening its producer.
     pub(crate) fn leave(&mut self, ticket: Ticket) {
         self.queue.remove(&ticket);
         self.opening.remove(&ticket.slot);
@@ -89,21 +93,24 @@ impl Admission {
         self.turn = (self.turn + 1) % self.target.urls.len().max(1);
         self.failures = self.failures.saturating_add(1);
         self.dial_at = Some(now + pause_ms(self.failures));
-        // Several URLs that fail in turn are no news.
+        // Update the fault only once per rotation through the URLs, so that alternating errors are
+        // not reported as changes.
         if self.fault.is_none() || self.turn == 0 {
             self.is_news |= self.fault.as_ref() != Some(&fault);
             self.fault = Some(fault);
         }
     }
 
-    /// A new reason why nobody is admitted, with the slots that wait.
+    /// Returns the reason why no replicator is admitted, and the slots of the queued replicators,
+    /// if the reason has changed since the last call.
     pub(crate) fn take_news(&mut self) -> Option<(&Fault, impl Iterator<Item = usize>)> {
         let is_news = std::mem::take(&mut self.is_news);
         let fault = self.fault.as_ref().filter(|_| is_news)?;
         Some((fault, self.queue.iter().map(|ticket| ticket.slot)))
     }
 
-    /// The next slot that may open its producer.
+    /// Admits the next queued replicator to open its producer, and returns its slot and the service
+    /// to use.
     pub(crate) fn admit(&mut self, cx: &mut Context, name: &Arc<str>) -> Option<(usize, Service)> {
         let next = *self.queue.first()?;
         self.dial_at.take_if(|at| *at <= cx.now);

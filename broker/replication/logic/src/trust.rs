@@ -1,24 +1,27 @@
-//! When to believe a target that calls an entry a duplicate.
+//! Decides when to trust a target cluster that reports an entry as a duplicate.
 //!
-//! Pulsar keeps one mark for each producer name, and calls everything up to it a duplicate. That is wrong if the mark is
-//! from before a restore of the source, or if later entries have passed a refused one (apache/pulsar#26113). In doubt the
-//! replicator takes a new name, which has no mark: an entry that is stored twice is better than a lost one.
+//! Pulsar keeps one high-water mark per producer name, and treats all entries up to the mark as
+//! duplicates. That is wrong if the mark predates a restore of the source, or if later entries have
+//! overtaken a rejected entry (apache/pulsar#26113). When in doubt, the replicator switches to a
+//! new producer name, which has no mark, because storing an entry twice is better than losing it.
 
 use vela_codec::replication::is_same_topic;
 use vela_log::Position;
 
-/// How a target recognises entries.
+/// The method by which a target cluster identifies and deduplicates replicated entries.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Dialect {
-    /// By position and stamp. It lets no entry pass a refused one, and is always right about duplicates.
+    /// By source position and ledger stamp, as Vela does. Such a target lets no entry overtake a
+    /// rejected entry, and always detects duplicates correctly.
     Stamps,
-    /// By position.
+    /// By the entry's position in the source cluster.
     Positions,
     /// By the names and sequence ids of the original producers.
     SequenceIds,
 }
 
-/// An entry of the source. The stamp tells apart ledgers that had the same id at different times.
+/// Identifies an entry in the source cluster. The stamp distinguishes ledgers that had the same id
+/// at different times.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) position: Position,
@@ -26,22 +29,24 @@ pub(crate) struct Origin {
 }
 
 impl Origin {
-    /// False if the topic was made anew between the two entries.
+    /// Returns false if the topic was recreated between the two entries.
     pub(crate) fn is_comparable(self, other: Self) -> bool {
         is_same_topic(self.stamp, other.stamp)
     }
 }
 
-/// What a replicator remembers from one producer to the next.
+/// The deduplication state that a replicator keeps across its producers, to judge the target's
+/// duplicate receipts.
 #[derive(Default)]
 pub(crate) struct Trust {
-    /// The last entry that was stored under the present name. Any mark beyond it is ours.
+    /// The last entry stored under the current producer name. Any deduplication mark beyond this
+    /// entry was set by this replicator.
     stored: Option<Origin>,
-    /// The entry for which the present name was taken.
+    /// The entry for which the current producer name was chosen, or `None` for the normal name.
     renamed_for: Option<Origin>,
-    /// Entries up to here may have been refused and passed.
+    /// Entries up to this position may have been rejected and then overtaken by later entries.
     doubted: Option<Position>,
-    /// The entry at which the last refusal stopped the replicator.
+    /// The entry at which the last rejection stopped the replicator.
     refused: Option<Position>,
 }
 
@@ -50,7 +55,8 @@ impl Trust {
         let Some(Origin { position, stamp }) = self.renamed_for else {
             return usual;
         };
-        // Without positions a replicator's name does not count, but that of an ordinary producer does.
+        // A target without position-based deduplication ignores a replicator's producer name. The
+        // prefix makes the name that of an ordinary producer, which does count.
         let prefix = if by_position { "" } else { "late." };
         format!("{prefix}{usual}-->{stamp}-{}", position.entry)
     }
@@ -65,12 +71,14 @@ impl Trust {
             && (dialect == Dialect::SequenceIds || owns_mark || is_named)
     }
 
-    /// Whether nothing may follow the entry until it has a receipt.
+    /// Returns whether no further entry may be sent until this entry has a receipt.
     pub(crate) fn isolates(&self, origin: Origin) -> bool {
         self.refused == Some(origin.position) || self.renamed_for == Some(origin)
     }
 
-    /// The name of an ordinary producer serves one entry: the sequence ids of others would be judged together.
+    /// Returns whether the producer must return to its normal name before sending `origin`. An
+    /// ordinary producer name serves only one entry, because the target would compare the sequence
+    /// ids of different original producers.
     pub(crate) fn needs_usual_name(&self, dialect: Dialect, origin: Origin) -> bool {
         dialect == Dialect::SequenceIds && self.renamed_for.is_some_and(|it| it != origin)
     }

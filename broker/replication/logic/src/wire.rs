@@ -1,10 +1,11 @@
-//! Building commands, and finding out whom a command is for.
+//! Helpers for building protocol commands and for routing received commands to their replicator.
 
 use vela_proto::BaseCommand;
 use vela_proto::base_command::Type;
 use vela_proto::command_topic_migrated::ResourceType;
 
-/// A command with its body: `command!(Flow, flow, CommandFlow { .. })`.
+/// Builds a `BaseCommand` from its type, field and body:
+/// `command!(Flow, flow, CommandFlow { .. })`.
 macro_rules! command {
     ($kind:ident, $field:ident, $body:expr) => {
         vela_proto::BaseCommand {
@@ -16,7 +17,8 @@ macro_rules! command {
 }
 pub(crate) use command;
 
-/// The id of the request, producer or consumer that a command concerns. `None` if no replicator has a use for it.
+/// Returns the id of the request, producer or consumer that a command refers to, or `None` if the
+/// command is irrelevant to replicators.
 pub(crate) fn addressee(command: &BaseCommand) -> Option<u64> {
     Some(match command.r#type() {
         Type::Success => command.success.as_ref()?.request_id,

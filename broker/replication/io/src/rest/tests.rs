@@ -5,7 +5,8 @@ use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinHandle;
 use vela_config::Settings;
 
-/// A server that gives each answer to one request with the right token. It returns `METHOD PATH BODY` of each.
+/// Starts a mock server that sends each of `answers` in response to one request with the expected
+/// token. Its task returns `METHOD PATH BODY` of each request.
 async fn server(answers: &[(&str, &str)]) -> (String, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());

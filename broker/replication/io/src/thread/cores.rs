@@ -1,4 +1,5 @@
-//! Requests to the cores: they say which replicators have work, and are told how each one fares.
+//! Requests from the replication thread to the cores: asking which replicators have work, and
+//! reporting each replicator's state.
 
 use super::driver::Driver;
 use super::{Host, MAILBOX_PAUSE};
@@ -12,13 +13,14 @@ use vela_engine::admin::{Answer, Request, Responder};
 use vela_engine::message::CoreId;
 use vela_engine::name::TopicName;
 
-/// Reports in the cores' mailboxes; further ones wait.
+/// Maximum number of state reports queued in the cores' mailboxes. Further reports wait.
 const REPORTS: usize = 16;
 
-/// Returns when the request is in the core's mailbox. The receiver fails if the core stops.
+/// Sends a request to a core, waiting while its mailbox is full. The returned receiver fails if the
+/// core stops.
 async fn send(host: &dyn Host, core: CoreId, request: Request) -> oneshot::Receiver<Answer> {
     let (sender, answer) = oneshot::channel();
-    // The thread may have ended meanwhile.
+    // Ignore a send error, because the replication thread may have exited in the meantime.
     let responder = Responder::new(move |answer| drop(sender.send(answer)));
     let mut mail = (responder, Box::new(request));
     while let Err(back) = host.ask(core, mail.0, mail.1) {
@@ -28,7 +30,8 @@ async fn send(host: &dyn Host, core: CoreId, request: Request) -> oneshot::Recei
     answer
 }
 
-/// Passes a core's work to the pump until the core stops.
+/// Repeatedly asks a core for replicators with work and passes them to the pump, until the core
+/// stops.
 pub(super) async fn feed(driver: Rc<Driver>, core: CoreId) {
     loop {
         let answer = send(driver.host(), core, Request::NextWanted).await;
@@ -42,7 +45,8 @@ pub(super) async fn feed(driver: Rc<Driver>, core: CoreId) {
     }
 }
 
-/// The states that the engine has not been told yet. Only the latest of each replicator is kept.
+/// The replicator states that have not been reported to the engine yet. Only the latest state of
+/// each replicator is kept.
 #[derive(Default)]
 pub(super) struct Reports {
     latest: RefCell<HashMap<(TopicName, Arc<str>), Report>>,
@@ -58,7 +62,8 @@ impl Reports {
         self.added.notify_one();
     }
 
-    /// Runs for ever. A round ends before the next begins, so no report overtakes an older one.
+    /// Delivers the state reports to the cores, forever. Each batch completes before the next
+    /// starts, so no report overtakes an older one.
     pub(super) async fn deliver(&self, host: &dyn Host) {
         loop {
             self.added.notified().await;
@@ -70,7 +75,8 @@ impl Reports {
                     answers.push(send(host, core, Request::ReplicatorState(report)).await);
                 }
                 for answer in answers {
-                    // A topic that has moved or gone needs no report.
+                    // Ignore the result, because a topic that has moved or was deleted needs no
+                    // report.
                     drop(answer.await);
                 }
             }

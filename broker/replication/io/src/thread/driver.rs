@@ -1,4 +1,5 @@
-//! The loop around the pump. Tasks tell it what has happened, and each of its actions becomes a task or feeds one.
+//! The event loop that drives the replication pump. Tasks pass I/O events to the pump, and each of
+//! the pump's actions starts a task or is forwarded to a task.
 
 use super::cores::{self, Reports};
 use super::link::{self, Link};
@@ -19,10 +20,11 @@ use vela_engine::admin::replication::Wanted;
 use vela_engine::name::TopicName;
 use vela_replication::{Action, Config, LinkId, Pump};
 
-/// How long a stop waits for receipts. What has none by then is sent again after the next start.
+/// How long a shutdown waits for outstanding receipts. Entries without a receipt by then are sent
+/// again after the next startup.
 const DRAIN: Duration = Duration::from_secs(2);
 
-/// A task that ends when this is dropped.
+/// A task that is aborted when this handle is dropped.
 struct Task(JoinHandle<()>);
 
 impl Drop for Task {
@@ -31,18 +33,18 @@ impl Drop for Task {
     }
 }
 
-/// The driver's end of a [`Link`].
+/// The driver's handle to an open connection ([`Link`]).
 struct OpenLink {
     output: UnboundedSender<Bytes>,
     _socket: Task,
-    /// Fetches the answer to the latest challenge.
+    /// The task that fetches credentials for the latest authentication challenge.
     login: Option<Task>,
 }
 
 pub(super) struct Driver {
     shared: Arc<Shared>,
     pump: RefCell<Pump>,
-    /// Notified when the pump has been told something.
+    /// Notified when the pump has received an event.
     told: Notify,
     links: RefCell<BTreeMap<LinkId, OpenLink>>,
     records: Records,
@@ -50,7 +52,7 @@ pub(super) struct Driver {
 }
 
 impl Driver {
-    /// Runs until the broker stops.
+    /// Runs the replication event loop until the broker stops.
     pub(super) async fn run(shared: Arc<Shared>) {
         let config = Config {
             cluster: shared.host.settings().cluster_name.clone(),
@@ -92,7 +94,8 @@ impl Driver {
         &*self.shared.host
     }
 
-    /// Gives the pump an event. Its actions follow when the other tasks have had their turn.
+    /// Passes an event to the pump. The resulting actions are executed after the other ready tasks
+    /// have run.
     pub(super) fn tell(&self, event: impl FnOnce(&mut Pump, Now)) {
         event(&mut self.pump.borrow_mut(), self.host().now());
         self.told.notify_one();
@@ -163,7 +166,8 @@ impl Driver {
                 }
             }
             Action::Write { link, bytes } => {
-                // If the link has ended since, the pump knows that.
+                // If the connection has closed in the meantime, the pump has already been notified,
+                // so drop the bytes.
                 if let Some(open) = self.links.borrow().get(&link) {
                     drop(open.output.send(bytes));
                 }

@@ -1,4 +1,4 @@
-//! One connection of the binary protocol: to a core of this broker, or to a broker of another cluster.
+//! One binary protocol connection, to a core of this broker or to a broker of a remote cluster.
 
 use super::driver::Driver;
 use super::metadata::Destination;
@@ -15,18 +15,19 @@ use vela_limiter::{Kind, Owner};
 use vela_net::Dialer;
 use vela_replication::{Credentials, LinkId};
 
-/// Bytes of one read from a core, which sends entries.
+/// Read buffer size in bytes for the local connection, which receives entries.
 const LOCAL_READ: usize = 256 << 10;
-/// Bytes of one read from a target, which sends receipts.
+/// Read buffer size in bytes for a connection to a target cluster, which receives only receipts.
 const REMOTE_READ: usize = 32 << 10;
-/// What the buffers of a TLS session can hold.
+/// The memory in bytes that the buffers of a TLS session can hold.
 const TLS_BYTES: u64 = 96 << 10;
 
-/// A connection that the pump has asked for. Each way to run it returns when the connection has ended.
+/// A connection that the replication pump has requested. Its `run_*` methods return when the
+/// connection has closed.
 pub(super) struct Link {
     pub(super) id: LinkId,
     pub(super) driver: Rc<Driver>,
-    /// The pump bounds these bytes and is charged for them.
+    /// The bytes to write. The pump limits this queue and accounts for its memory.
     pub(super) output: UnboundedReceiver<Bytes>,
 }
 
@@ -77,7 +78,8 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// The host, the port and whether it has TLS. The URL may be from the answer to a lookup.
+/// Parses a broker URL into its host, its port and whether it uses TLS. The URL may come from a
+/// lookup response.
 fn address(url: &str, requires_tls: bool) -> Result<(String, u16, bool), &'static str> {
     let url = Url::parse(url)
         .ok()
@@ -95,7 +97,7 @@ fn address(url: &str, requires_tls: bool) -> Result<(String, u16, bool), &'stati
     ))
 }
 
-/// For a CONNECT, or for the answer to a challenge.
+/// Returns the credentials for a CONNECT, or for the response to `challenge`.
 pub(super) async fn credentials(
     cluster: &RemoteCluster,
     challenge: Option<Bytes>,
@@ -117,7 +119,7 @@ async fn read(
 ) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     loop {
-        // The pump keeps no slice, so this takes the same memory again.
+        // The pump keeps no slice of the buffer, so `reserve` reuses the same allocation.
         buffer.reserve(size);
         let count = reader.read_buf(&mut buffer).await?;
         if count == 0 {

@@ -1,4 +1,5 @@
-//! What the thread reads from the metadata: the records of clusters, and the partitions of topics.
+//! The metadata that the replication thread reads: cluster records and the partition counts of
+//! topics.
 
 use super::{Done, Host};
 use crate::RemoteCluster;
@@ -17,12 +18,12 @@ use vela_replication::Target;
 
 async fn read<T: Send + 'static>(request: impl FnOnce(Done<T>)) -> Result<T, String> {
     let (sender, result) = oneshot::channel();
-    // The thread may have ended meanwhile.
+    // Ignore a send error, because the replication thread may have exited in the meantime.
     request(Box::new(move |result| drop(sender.send(result))));
     result.await.or(Err("the metadata store is closed"))?
 }
 
-/// Makes sure that `cluster` has a topic of the same kind as this broker's.
+/// Ensures that `cluster` has the topic, partitioned or non-partitioned like the local topic.
 pub(super) async fn check_topic(
     host: &dyn Host,
     cluster: &RemoteCluster,
@@ -43,7 +44,8 @@ pub(super) async fn check_topic(
                 .await
         }
         None if cluster.partitions(topic.as_str()).await?.is_some() => Ok(()),
-        // Stray partitions must not spread (apache/pulsar#21234).
+        // Do not create a partition without a partitioned topic on the target
+        // (apache/pulsar#21234).
         None => Err(format!(
             "the topic is a partition of no partitioned topic, so it is not created on cluster {}",
             cluster.name
@@ -51,7 +53,7 @@ pub(super) async fn check_topic(
     }
 }
 
-/// A cluster whose record has all that replication needs.
+/// A target cluster whose record is valid for replication.
 pub(super) struct Destination {
     pub(super) cluster: RemoteCluster,
     pub(super) binary: Service,
@@ -94,7 +96,7 @@ impl Record {
     }
 }
 
-/// The clusters by name, as they were read last.
+/// The cluster records as last read, keyed by cluster name.
 #[derive(Default)]
 pub(super) struct Records(RefCell<BTreeMap<String, Record>>);
 
@@ -106,7 +108,8 @@ impl Records {
         }
     }
 
-    /// Reads all records, and calls `changed` for each that is new, different or gone.
+    /// Reloads all cluster records, and calls `changed` for each record that was added, changed or
+    /// deleted.
     pub(super) async fn refresh(
         &self,
         host: &dyn Host,

@@ -1,5 +1,5 @@
-//! The thread `vela-replicate`, which carries out what the pump decides. The first core that has something to
-//! replicate starts it.
+//! The thread `vela-replicate`, which performs the I/O for the replication pump. It is started by
+//! the first core that has entries to replicate.
 
 mod cores;
 mod driver;
@@ -22,27 +22,28 @@ use vela_engine::message::CoreId;
 use vela_engine::{Now, RoutingTable};
 use vela_limiter::Account;
 
-/// The pause before a core's full mailbox is tried again.
+/// Delay before retrying a core whose mailbox is full.
 const MAILBOX_PAUSE: Duration = Duration::from_millis(5);
-/// The pause after the system or the metadata store has failed.
+/// Delay before retrying after an operating system or metadata store error.
 const FAILURE_PAUSE: Duration = Duration::from_secs(1);
 
-/// Takes the result of a read of metadata, on any thread.
+/// A callback that receives the result of a metadata read. It may be called on any thread.
 pub type Done<T> = Box<dyn FnOnce(Result<T, String>) + Send>;
 
-/// What replication needs from the broker. No method may block.
+/// The broker services that geo-replication needs. No method may block.
 pub trait Host: Send + Sync + 'static {
-    /// The current settings.
+    /// Returns the current settings.
     fn settings(&self) -> Arc<Settings>;
-    /// The account of all memory.
+    /// Returns the broker's memory account.
     fn account(&self) -> Account;
-    /// Which core owns which shard.
+    /// Returns the table that maps shards to cores.
     fn routing(&self) -> &RoutingTable;
-    /// The time.
+    /// Returns the current time.
     fn now(&self) -> Now;
-    /// Frees the calling thread from the CPU and the time slice of the core that has started it.
+    /// Resets the CPU affinity and time slice that the calling thread inherited from the core that
+    /// started it.
     fn leave_core(&self);
-    /// Sends a request to a core. A core that stops drops the responder.
+    /// Sends a request to a core. If the core stops, it drops the responder.
     ///
     /// # Errors
     /// Returns the request if the core's mailbox is full.
@@ -52,20 +53,20 @@ pub trait Host: Send + Sync + 'static {
         responder: Responder,
         request: Box<Request>,
     ) -> Result<(), (Responder, Box<Request>)>;
-    /// A non-blocking socket whose other end is a core's session for replicators.
+    /// Opens a non-blocking socket to a core, which serves it as the session for replicators.
     ///
     /// # Errors
-    /// If the broker stops, or the system has no resources.
+    /// Fails if the broker is stopping or the system is out of resources.
     fn open_session(&self) -> io::Result<TcpStream>;
-    /// Reads one key of the metadata.
+    /// Reads one metadata key.
     fn metadata(&self, key: String, done: Done<Option<Bytes>>);
     /// Reads the names and records of all clusters.
     fn clusters(&self, done: Done<Vec<(String, Bytes)>>);
-    /// Gets a permit after each change of a cluster's record.
+    /// Returns a `Notify` that is signaled after each change of a cluster record.
     fn clusters_changed(&self) -> &Notify;
 }
 
-/// A broker's geo-replication.
+/// The handle to a broker's geo-replication, which starts its thread on demand.
 pub struct Replication(Arc<Shared>);
 
 /// State shared by the thread, the cores and [`Replication::stop`].
@@ -79,13 +80,15 @@ struct Shared {
 #[derive(Default)]
 struct State {
     thread: Option<JoinHandle<()>>,
-    /// At most one answer of each core. The thread asks for the later ones itself.
+    /// The work reported by each core's first response. The replication thread requests all later
+    /// work itself.
     first_wanted: Vec<Wanted>,
     is_stopping: bool,
 }
 
 impl Replication {
-    /// Leaves a request for work with each core. That is all it costs until a core answers.
+    /// Sends each core a standing request for replication work. No thread is started until a core
+    /// responds.
     #[must_use]
     pub fn start(host: impl Host) -> Self {
         let shared = Arc::new(Shared {
@@ -101,8 +104,8 @@ impl Replication {
         Self(shared)
     }
 
-    /// Ends the thread. Call it while the cores run, so that they learn what the targets have confirmed. False if
-    /// the thread has panicked.
+    /// Stops the replication thread. Call this while the cores are still running, so that they
+    /// receive the acknowledgments for confirmed entries. Returns false if the thread has panicked.
     #[must_use]
     pub fn stop(self) -> bool {
         let thread = {
@@ -120,7 +123,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// False if the core's mailbox is full.
+    /// Sends `core` a request for replication work. Returns false if the core's mailbox is full.
     fn await_work(self: &Arc<Self>, core: CoreId) -> bool {
         let shared = Arc::downgrade(self);
         let responder = Responder::new(move |answer| {
@@ -128,7 +131,7 @@ impl Shared {
                 return;
             };
             if let Err(error) = shared.hand_over(wanted) {
-                // The core offers the work again after a few seconds.
+                // Request work again. The core offers the same work again after a few seconds.
                 let will_retry = shared.await_work(core);
                 tracing::error!(
                     will_retry,
@@ -141,7 +144,8 @@ impl Shared {
             .is_ok()
     }
 
-    /// Runs on a core's thread.
+    /// Queues work for the replication thread, and starts the thread if needed. Runs on a core's
+    /// thread.
     fn hand_over(self: &Arc<Self>, wanted: Vec<Wanted>) -> io::Result<()> {
         let mut state = self.state();
         if state.thread.is_none() && !state.is_stopping {
@@ -163,7 +167,8 @@ impl Shared {
                 Ok(runtime) => {
                     runtime.spawn(vela_system::stalls::heartbeat());
                     LocalSet::new().block_on(&runtime, Driver::run(Arc::clone(&self)));
-                    // A request for a token must not delay the stop.
+                    // Do not wait for blocking tasks, because a pending token request must not
+                    // delay the shutdown.
                     runtime.shutdown_background();
                 }
                 Err(error) => {

@@ -1,4 +1,4 @@
-//! Finding the target, losing it, and letting go.
+//! Tests connecting to the target cluster, losing the connection, and closing unused connections.
 
 use vela_engine::admin::replication::WaitCause;
 use vela_proto::command_lookup_topic_response::LookupType::{Connect, Redirect};

@@ -1,4 +1,4 @@
-//! What arrives, and how often.
+//! Tests which entries arrive at the target, and how many times.
 
 use vela_codec::entry::SOURCE_POSITION;
 use vela_engine::admin::replication::WaitCause;
@@ -8,7 +8,7 @@ use super::pulsar::{MAX_MESSAGE_SIZE, version};
 use super::rig::{Rig, TOPIC};
 use super::source::{DELETED, LEDGER};
 
-/// A deduplicating target that has entry 0, of this size.
+/// Returns a test rig with a deduplicating target that has already stored entry 0, of `size` bytes.
 fn warm(is_old: bool, size: usize) -> Rig {
     let mut rig = Rig::new();
     (rig.pulsar.is_old, rig.pulsar.deduplicates) = (is_old, true);

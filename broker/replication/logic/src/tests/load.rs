@@ -1,4 +1,4 @@
-//! Windows, memory and many topics.
+//! Tests the in-flight windows, the memory limits, and replication of many topics.
 
 use vela_proto::command_lookup_topic_response::LookupType;
 

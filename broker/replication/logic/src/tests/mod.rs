@@ -1,4 +1,5 @@
-//! The pump between models of its own broker and of Apache Pulsar. The simulator runs it between real engines.
+//! Tests the replication pump between models of the local broker and of Apache Pulsar. The
+//! simulator also runs the pump between real engines.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::panic)]
 

@@ -1,4 +1,5 @@
-//! A model of Apache Pulsar as the target, with its habit of letting entries pass a refused one.
+//! A model of Apache Pulsar as the replication target, including its behavior of letting entries
+//! overtake a rejected entry.
 
 use std::collections::BTreeMap;
 
@@ -15,22 +16,24 @@ pub(super) const MAX_MESSAGE_SIZE: usize = 1 << 20;
 
 #[derive(Default)]
 pub(super) struct Pulsar {
-    /// It is from before deduplication by position.
+    /// Whether the model is a Pulsar version without deduplication by source position.
     pub(super) is_old: bool,
     pub(super) deduplicates: bool,
     pub(super) size_limit: Option<usize>,
     pub(super) refuses_schemas: bool,
     pub(super) challenges: bool,
-    /// The answers to the next lookups, the first last: their kind, the broker, and whether it is behind a proxy.
+    /// The responses to the next lookups, in reverse order: the lookup type, the broker URL, and
+    /// whether the broker is behind a proxy.
     pub(super) lookups: Vec<(LookupType, &'static str, bool)>,
-    /// By topic and name.
+    /// The deduplication high-water marks, keyed by topic and producer name.
     pub(super) marks: BTreeMap<(String, String), (u64, u64)>,
     pub(super) producers: BTreeMap<u64, CommandProducer>,
     pub(super) stored: BTreeMap<String, Vec<MessageMetadata>>,
     pub(super) sends: Vec<CommandSend>,
     pub(super) schemas: Vec<Bytes>,
     pub(super) logins: Vec<CommandConnect>,
-    /// Answers that need no write, and those that come after one.
+    /// The responses that are sent immediately, and the responses that are sent after a write has
+    /// completed.
     pub(super) prompt: BytesMut,
     pub(super) late: BytesMut,
 }
@@ -99,7 +102,7 @@ impl Pulsar {
         command!(Connected, connected, connected)
     }
 
-    /// Versions count from 11.
+    /// Registers a schema. The model's schema versions start at 11.
     fn register(&mut self, request: CommandGetOrCreateSchema) -> BaseCommand {
         let mut got = CommandGetOrCreateSchemaResponse {
             request_id: request.request_id,

@@ -1,4 +1,4 @@
-//! A driver with a virtual clock.
+//! A test driver for the replication pump, with a virtual clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -25,10 +25,10 @@ pub(super) struct Rig {
     pub(super) account: Account,
     pub(super) now: Now,
     pub(super) round_trip_ms: u64,
-    /// URLs that refuse connections, and those that read nothing.
+    /// The URLs that refuse connections, and the URLs that accept connections but read no data.
     pub(super) down: BTreeSet<&'static str>,
     pub(super) stuck: BTreeSet<&'static str>,
-    /// The answer to checks of topics, if they get one.
+    /// The result returned for topic checks, or `None` to leave them unanswered.
     pub(super) check: Option<Result<(), String>>,
     pub(super) checks: usize,
     pub(super) dialed: Vec<String>,
@@ -89,7 +89,7 @@ impl Rig {
         );
     }
 
-    /// An entry's publish time is its number in the topic.
+    /// Publishes an entry on the source. The entry's publish time is set to its index in the topic.
     pub(super) fn publish_to(
         &mut self,
         topic: &str,
@@ -112,7 +112,7 @@ impl Rig {
             .want(TopicName::parse(topic).unwrap(), "b", self.now);
     }
 
-    /// Publishes entries of these sizes to [`TOPIC`], and lets time pass.
+    /// Publishes entries of these sizes to [`TOPIC`], and advances the clock by `ms` milliseconds.
     pub(super) fn publish(&mut self, sizes: &[usize], ms: u64) {
         for size in sizes {
             self.publish_to(TOPIC, *size, |_| ());
@@ -120,7 +120,7 @@ impl Rig {
         self.run(ms);
     }
 
-    /// The numbers of the entries that the target has.
+    /// Returns the indexes of the entries that the target has stored.
     pub(super) fn arrived(&self, topic: &str) -> Vec<u64> {
         let stored = self.pulsar.stored.get(topic).into_iter().flatten();
         stored.map(|metadata| metadata.publish_time).collect()
@@ -134,7 +134,8 @@ impl Rig {
             .sum()
     }
 
-    /// Why [`TOPIC`] waits, and at which entry. `None` if it is connected.
+    /// Returns why the replicator of [`TOPIC`] is waiting, and at which entry. Returns `None` if it
+    /// is connected.
     pub(super) fn wait(&self) -> Option<(WaitCause, Option<i64>)> {
         match &self.states[TOPIC] {
             ReplicatorState::Connected { .. } => None,
@@ -151,7 +152,7 @@ impl Rig {
         }
     }
 
-    /// The target says something of its own accord.
+    /// Makes the target send an unsolicited command.
     pub(super) fn tell(&mut self, command: &BaseCommand) {
         let mut frame = BytesMut::new();
         encode::command(command, &mut frame);

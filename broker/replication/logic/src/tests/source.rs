@@ -1,4 +1,4 @@
-//! A model of the own broker: logs, cursors and permits.
+//! A model of the local broker: its logs, cursors and flow permits.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -97,7 +97,7 @@ impl Source {
         }
     }
 
-    /// The answers so far, and all entries for which there are permits.
+    /// Returns the pending responses, and all entries for which the consumers have permits.
     pub(super) fn output(&mut self) -> Bytes {
         for (&consumer_id, consumer) in &mut self.consumers {
             while consumer.permits > 0
