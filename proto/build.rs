@@ -1,7 +1,7 @@
-//! Compiles `proto/pulsar.proto` in pure Rust: no `protoc` is needed to build Vela.
+//! Compiles `proto/pulsar.proto` in pure Rust, so that building Vela needs no `protoc`.
 //!
-//! Two files come out: the message types (by `prost`), and `tables.rs`, a table of every field's number, kind and label,
-//! which the codec uses to check what `prost` does not check.
+//! It generates two files: the message types (with `prost`), and `tables.rs`, which lists every
+//! field's number, kind and label. The codec uses these tables for the checks that `prost` omits.
 
 use std::fmt::Write as _;
 use std::io::Error;
@@ -15,11 +15,12 @@ const TYPE_STRING: i32 = 9;
 const TYPE_MESSAGE: i32 = 11;
 const TYPE_BYTES: i32 = 12;
 const TYPE_ENUM: i32 = 14;
-// int64, uint64, int32, bool, uint32.
+// The varint types: int64, uint64, int32, bool and uint32.
 const TYPES_VARINT: [i32; 5] = [3, 4, 5, 8, 13];
 
-/// Messages with strings that others want exactly as they were sent, and the numbers of those fields: `producer_name`, `partition_key`, `properties`.
-/// They have a field more than the schema, `exact`, which is none on the wire (`src/exact.rs`).
+/// The messages whose strings must be preserved byte for byte, with the field numbers of their
+/// `producer_name`, `partition_key` and `properties`. Their generated types get an extra field
+/// `exact`, which does not exist on the wire (`src/exact.rs`).
 const EXACT: [(&str, [u32; 3]); 4] = [
     ("MessageMetadata", [1, 6, 4]),
     ("SingleMessageMetadata", [0, 2, 1]),
@@ -103,7 +104,7 @@ fn main() -> Result<(), Error> {
     let dir = PathBuf::from(dir);
     std::fs::write(dir.join("tables.rs"), out)?;
 
-    // Bytes fields are cheap to clone: schemas and authentication data are handed around.
+    // Generate `Bytes` for bytes fields, because schemas and authentication data are cloned often.
     prost_build::Config::new()
         .bytes(["."])
         .compile_fds(descriptors)?;
@@ -116,7 +117,7 @@ fn main() -> Result<(), Error> {
         }
         let [name, key, properties] = numbers;
         let kind = format!("crate::Exact::<{name}, {key}, {properties}>");
-        // The highest number that a field can have, so that it is encoded last.
+        // Use the highest possible field number, so that `exact` is encoded last.
         let field = format!(
             "    #[prost(oneof = \"{kind}\", tags = \"536870911\")]\n    pub exact: ::core::option::Option<{kind}>,\n"
         );
@@ -132,7 +133,7 @@ fn numbers(values: impl Iterator<Item = i32>) -> String {
         .join(", ")
 }
 
-/// `CommandSendReceipt` becomes `COMMAND_SEND_RECEIPT`.
+/// Converts a message name to a constant name: `CommandSendReceipt` becomes `COMMAND_SEND_RECEIPT`.
 fn constant(name: &str) -> String {
     let mut out = String::new();
     let mut after_lower = false;

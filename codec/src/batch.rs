@@ -1,4 +1,5 @@
-//! Batches: the payload of an entry that holds several messages. The broker opens one only to peek, to compact or to show it.
+//! Reads and writes batches, the payloads of entries that hold several messages. The broker unpacks
+//! a batch only to peek at, compact or display it.
 
 use std::ops::RangeInclusive;
 
@@ -11,29 +12,29 @@ use crate::required::decode_single;
 use crate::weight::abridge;
 use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
 
-/// A batch that cannot be read, or a message that does not fit one.
+/// An error from reading a malformed batch, or from adding a message to a full batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum BatchError {
-    /// Fewer bytes than announced.
+    /// A message has fewer bytes than its sizes announce.
     #[error("message {index} of the batch is cut off")]
     Truncated {
-        /// Position in the batch, from 0.
+        /// The message's index in the batch, from 0.
         index: usize,
     },
     /// The metadata of a message cannot be read.
     #[error("metadata of message {index} of the batch: {cause}")]
     Metadata {
-        /// Position in the batch, from 0.
+        /// The message's index in the batch, from 0.
         index: usize,
-        /// Why.
+        /// The reason why the metadata is malformed.
         cause: Malformed,
     },
     /// The batch is full.
     #[error("the batch has reached its limit of {messages} messages or {bytes} bytes")]
     Full {
-        /// Most messages allowed.
+        /// The batch's limit in messages.
         messages: usize,
-        /// Most bytes allowed.
+        /// The batch's limit in bytes.
         bytes: usize,
     },
 }
@@ -41,13 +42,13 @@ pub enum BatchError {
 /// One message of a batch.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BatchMessage<'a> {
-    /// Its metadata.
+    /// The message's metadata.
     pub metadata: SingleMessageMetadata,
-    /// Its payload.
+    /// The message's payload.
     pub payload: &'a [u8],
 }
 
-/// Reads an uncompressed batch, message by message. It ends after the first error.
+/// An iterator over the messages of an uncompressed batch. It ends after the first error.
 #[derive(Debug, Clone)]
 pub struct BatchReader<'a> {
     rest: &'a [u8],
@@ -56,9 +57,10 @@ pub struct BatchReader<'a> {
 }
 
 impl<'a> BatchReader<'a> {
-    /// A reader of the first `count` messages: the metadata's `num_messages_in_batch`, of which a negative value counts as 0.
+    /// Creates a reader of the first `count` messages, normally the metadata's
+    /// `num_messages_in_batch`. A negative value counts as 0.
     ///
-    /// The number is the sender's word; it costs nothing until as many messages are really there.
+    /// `count` is untrusted input, so nothing is allocated for it in advance.
     #[must_use]
     pub fn new(payload: &'a [u8], count: i32) -> Self {
         Self {
@@ -68,13 +70,14 @@ impl<'a> BatchReader<'a> {
         }
     }
 
-    /// The bytes from the next message on.
+    /// Returns the unread bytes, starting at the next message.
     #[must_use]
     pub fn rest(&self) -> &'a [u8] {
         self.rest
     }
 
-    /// The messages for display, with metadata and flags as of [`decode_abridged`](crate::weight::decode_abridged).
+    /// Iterates over the messages for display. Their metadata is shortened, and flagged if it was,
+    /// as by [`decode_abridged`](crate::weight::decode_abridged).
     pub fn abridged(
         mut self,
         most: usize,
@@ -133,7 +136,8 @@ impl<'a> Iterator for BatchReader<'a> {
     }
 }
 
-/// The metadata of a batch's first message, and the further messages: none if its payload is cut off.
+/// Returns the metadata of a batch's first message, and the bytes of the remaining messages. The
+/// latter are empty if the first payload is truncated.
 pub(crate) fn split_message(batch: &[u8]) -> Option<(&[u8], &[u8])> {
     let (size, rest) = batch.split_first_chunk()?;
     let (metadata, rest) = rest.split_at_checked(u32::from_be_bytes(*size) as usize)?;
@@ -141,10 +145,12 @@ pub(crate) fn split_message(batch: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((metadata, after.unwrap_or_default()))
 }
 
-/// The lowest and the highest sequence id among the first `count` messages of an uncompressed batch, as the signed numbers that clients make of them.
-/// `None` if one has no id, or cannot be read.
+/// Returns the lowest and highest sequence id among the first `count` messages of an uncompressed
+/// batch, as the signed numbers that clients use. Returns `None` if a message has no id or cannot
+/// be read.
 ///
-/// `None`, too, if ids are left out and all messages have one key, or none: a client that batches by key has those ids in its other batches.
+/// Also returns `None` if the ids have gaps and all messages have the same key or no key. A client
+/// that batches by key has the missing ids in its other batches.
 #[must_use]
 pub fn sequence_ids(payload: &[u8], count: i32) -> Option<RangeInclusive<i64>> {
     let mut rest = payload;
@@ -172,7 +178,8 @@ pub fn sequence_ids(payload: &[u8], count: i32) -> Option<RangeInclusive<i64>> {
     (keys_differ || !gaps).then_some(lowest..=highest)
 }
 
-/// The sequence id of each of the first `count` messages of an uncompressed batch. `None` if one has no id, or cannot be read.
+/// Returns the sequence id of each of the first `count` messages of an uncompressed batch, or
+/// `None` if a message has no id or cannot be read.
 #[must_use]
 pub fn all_sequence_ids(mut payload: &[u8], count: i32) -> Option<Vec<i64>> {
     let next = |_| {
@@ -183,11 +190,11 @@ pub fn all_sequence_ids(mut payload: &[u8], count: i32) -> Option<Vec<i64>> {
     (0..count).map(next).collect()
 }
 
-/// What [`sequence_ids`] looks at of a message in a batch.
+/// The metadata fields of a batched message that [`sequence_ids`] needs.
 struct Single<'a> {
     size: usize,
     id: Option<i64>,
-    /// What clients batch by: the ordering key, else the partition key.
+    /// The key by which clients batch: the ordering key, or else the partition key.
     key: Option<&'a [u8]>,
 }
 
@@ -217,7 +224,7 @@ impl<'a> Single<'a> {
     }
 }
 
-/// Builds a batch within limits.
+/// Builds a batch payload within limits on its message count and size.
 #[derive(Debug)]
 pub struct BatchWriter {
     out: BytesMut,
@@ -227,13 +234,13 @@ pub struct BatchWriter {
 }
 
 impl BatchWriter {
-    /// An empty batch of at most `max_messages` messages and `max_bytes` bytes.
+    /// Creates an empty batch that holds at most `max_messages` messages and `max_bytes` bytes.
     #[must_use]
     pub fn new(max_messages: usize, max_bytes: usize) -> Self {
         Self::with_capacity(max_messages, max_bytes, 0)
     }
 
-    /// The same with room for `capacity` bytes from the start.
+    /// Like [`new`](Self::new), but preallocates `capacity` bytes.
     #[must_use]
     pub fn with_capacity(max_messages: usize, max_bytes: usize, capacity: usize) -> Self {
         Self {
@@ -244,10 +251,10 @@ impl BatchWriter {
         }
     }
 
-    /// Appends a message; its metadata's `payload_size` is set here.
+    /// Appends a message, and sets `payload_size` in its metadata.
     ///
     /// # Errors
-    /// If it does not fit any more. The batch is as before then.
+    /// If the message does not fit. The batch is then unchanged.
     pub fn push(
         &mut self,
         mut metadata: SingleMessageMetadata,
@@ -273,13 +280,13 @@ impl BatchWriter {
         Ok(())
     }
 
-    /// Messages so far.
+    /// Returns the number of messages in the batch.
     #[must_use]
     pub fn messages(&self) -> usize {
         self.messages
     }
 
-    /// The payload.
+    /// Returns the encoded batch payload.
     #[must_use]
     pub fn finish(self) -> BytesMut {
         self.out

@@ -1,12 +1,12 @@
 //! The checksum of entries: CRC-32C (Castagnoli), in hardware where the processor has it.
 
-/// CRC-32C of `bytes`.
+/// Computes the CRC-32C of `bytes`.
 #[must_use]
 pub fn crc32c(bytes: &[u8]) -> u32 {
     crc32c::crc32c(bytes)
 }
 
-/// CRC-32C of what `crc` was computed of, followed by `bytes`.
+/// Continues the checksum `crc` over the following `bytes`.
 #[must_use]
 pub fn append(crc: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, bytes)

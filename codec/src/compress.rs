@@ -1,7 +1,9 @@
-//! Compression of payloads, as producers apply it: to a whole message or batch, before encryption and checksum.
+//! Payload compression as producers apply it: to a whole message or batch, before encryption and
+//! checksumming.
 //!
-//! LZ4 and Snappy are raw blocks without a frame, ZLIB and ZSTD are ordinary streams. The broker decompresses only to peek, to
-//! compact or to show a message, and never more than it allowed before it looked.
+//! LZ4 and Snappy use raw blocks without a frame, and ZLIB and ZSTD use ordinary streams. The
+//! broker decompresses only to peek at, compact or display a message, and never beyond a size limit
+//! that it checks beforehand.
 
 mod stream;
 mod zlib;
@@ -21,10 +23,11 @@ pub enum CompressError {
     TooLarge {
         /// `uncompressed_size` of the metadata, in bytes.
         announced: usize,
-        /// Most bytes allowed.
+        /// The size limit in bytes.
         limit: usize,
     },
-    /// What comes out is not what was announced: damaged, or a bomb. At most the announced size was decompressed.
+    /// The decompressed size differs from the announced size, because the payload is corrupt or a
+    /// decompression bomb. At most the announced size was decompressed.
     #[error("payload does not decompress to exactly the {announced} bytes announced")]
     Corrupt {
         /// `uncompressed_size` of the metadata, in bytes.
@@ -35,10 +38,11 @@ pub enum CompressError {
     Failed,
 }
 
-/// Decompresses a payload to exactly `uncompressed_size` bytes, and at most `limit`.
+/// Decompresses a payload to exactly `uncompressed_size` bytes, which must not exceed `limit`.
+/// Memory use stays close to that size.
 ///
 /// # Errors
-/// If the announced size is above the limit or not what comes out. Memory used stays near the announced size.
+/// If the announced size exceeds the limit or differs from the decompressed size.
 pub fn decompress(
     compression: CompressionType,
     payload: &[u8],
@@ -63,7 +67,7 @@ pub fn decompress(
         CompressionType::Lz4 => lz4_flex::block::decompress_into(payload, &mut out).ok(),
         CompressionType::Zlib => {
             let mut stream = zlib::Inflater::new(payload);
-            // One byte more shows that the stream goes on.
+            // Try to read one more byte, to detect a stream that is longer than announced.
             let whole = stream
                 .read_exact(&mut out)
                 .and_then(|()| stream.read(&mut [0]));
@@ -84,7 +88,7 @@ pub fn decompress(
     }
 }
 
-/// Compresses a payload at the library's ordinary level.
+/// Compresses a payload at the library's default level.
 ///
 /// # Errors
 /// If the payload is larger than the format can hold.

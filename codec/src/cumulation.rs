@@ -1,4 +1,5 @@
-//! The receive buffer of one core: every socket of the core is read into it, one read at a time.
+//! The receive buffer shared by all sockets of one core (broker thread), which are read into it one
+//! at a time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,17 +8,17 @@ use bytes::Bytes;
 
 use crate::root::{Accounting, Root};
 
-/// Reads that leave three quarters of the buffer unused, in a row, before it is halved.
+/// Number of consecutive reads that use at most a quarter of the buffer after which it is halved.
 const SMALL_READS_BEFORE_SHRINK: u32 = 8;
 
 /// Sizes of the receive buffer, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sizes {
-    /// Never smaller than this.
+    /// The minimum buffer size.
     pub min: usize,
-    /// First size.
+    /// The initial buffer size.
     pub initial: usize,
-    /// Never larger than this.
+    /// The maximum buffer size.
     pub max: usize,
 }
 
@@ -31,10 +32,10 @@ impl Default for Sizes {
     }
 }
 
-/// Bytes that were just read, and the capacity of the root they keep alive.
+/// Bytes that were just read, and the capacity of the allocation ([`Root`]) that they keep alive.
 #[derive(Debug, Clone)]
 pub struct Received {
-    /// What was read.
+    /// The bytes that were read.
     pub bytes: Bytes,
     /// Capacity of the [`Root`] that any slice of `bytes` keeps alive.
     pub root_capacity: usize,
@@ -50,9 +51,10 @@ impl From<Bytes> for Received {
     }
 }
 
-/// The receive buffer of one core.
+/// The adaptive receive buffer of one core (broker thread).
 ///
-/// The root is reused in place as long as nobody holds a slice of it, so a core whose frames are handled at once allocates nothing.
+/// Its allocation ([`Root`]) is reused as long as no slice of it is alive, so a core that handles
+/// its frames immediately allocates nothing.
 pub struct Cumulation {
     sizes: Sizes,
     size: usize,
@@ -62,7 +64,7 @@ pub struct Cumulation {
 }
 
 impl Cumulation {
-    /// A buffer that allocates nothing yet. Sizes are forced into order: 1 ≤ min ≤ initial ≤ max.
+    /// Creates a buffer without allocating. The sizes are clamped so that 1 ≤ min ≤ initial ≤ max.
     #[must_use]
     pub fn new(sizes: Sizes, accounting: Option<Arc<dyn Accounting>>) -> Self {
         let min = sizes.min.max(1);
@@ -77,7 +79,8 @@ impl Cumulation {
         }
     }
 
-    /// Where to read next: never empty. A fresh root is allocated if slices of the last one are still alive or the size changed.
+    /// Returns the space for the next read, which is never empty. A new buffer is allocated if
+    /// slices of the previous one are still alive or the size has changed.
     pub fn space(&mut self) -> &mut [u8] {
         let size = self.size;
         let reusable = self
@@ -85,7 +88,8 @@ impl Cumulation {
             .as_mut()
             .is_some_and(|root| root.capacity() == size && root.writable().is_some());
         if !reusable {
-            // First let go of the old root, so that both are not counted at once without need.
+            // Release the old allocation first, so that both are not counted at the same time
+            // unnecessarily.
             self.root = None;
             self.root = Some(Root::new(size, self.accounting.clone()));
         }
@@ -95,7 +99,8 @@ impl Cumulation {
             .unwrap_or_default()
     }
 
-    /// The first `n` bytes of the last [`space`](Self::space), which a read has filled. `n` also tells how large the next space should be.
+    /// Returns the first `n` bytes of the last [`space`](Self::space), which a read has filled. The
+    /// size of the next buffer adapts to `n`.
     pub fn read(&mut self, n: usize) -> Received {
         let Some(root) = &self.root else {
             return Received::from(Bytes::new());
@@ -112,30 +117,32 @@ impl Cumulation {
         }
     }
 
-    /// Forgets the current root. Its memory is freed now, or with its last slice. To be called when a core has nothing to read.
+    /// Releases the current allocation, which is freed now or when its last slice is dropped. Call
+    /// this when the core has nothing to read.
     pub fn release_idle(&mut self) {
         self.root = None;
     }
 
-    /// Counts the next roots in `accounting`. Memory already allocated stays with the accounting it was allocated under.
+    /// Sets the memory accounting for future allocations. Existing allocations stay with their
+    /// original accounting.
     pub fn set_accounting(&mut self, accounting: Option<Arc<dyn Accounting>>) {
         self.accounting = accounting;
         self.root = None;
     }
 
-    /// Whether the next roots are counted.
+    /// Returns whether future allocations are counted in a memory accounting.
     #[must_use]
     pub fn is_counted(&self) -> bool {
         self.accounting.is_some()
     }
 
-    /// Capacity of the root held now, in bytes: 0 if none is.
+    /// Returns the capacity of the current allocation in bytes, or 0 if there is none.
     #[must_use]
     pub fn held(&self) -> usize {
         self.root.as_ref().map_or(0, Root::capacity)
     }
 
-    /// Capacity of the next root to be allocated, in bytes.
+    /// Returns the capacity of the next allocation in bytes.
     #[must_use]
     pub fn next_size(&self) -> usize {
         self.size

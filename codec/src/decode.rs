@@ -1,4 +1,4 @@
-//! Cuts the bytes of one connection into frames.
+//! Splits the byte stream of one connection into frames.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,45 +9,45 @@ use thiserror::Error;
 use crate::cumulation::Received;
 use crate::root::{Accounting, Root};
 
-/// How much larger than the largest message a frame may be, in bytes.
+/// Number of bytes by which a frame may exceed the maximum message size.
 pub const FRAME_PADDING: usize = 10 * 1024;
 
 /// The size of each of the two size fields in front of a command, in bytes.
 const SIZE_FIELD: usize = 4;
 
-/// The shortest `total_size` that can hold a command: the command size, and a `BaseCommand` with nothing but its type.
+/// The smallest `total_size` that can hold a command: the command size field and a `BaseCommand` with only its type.
 const MIN_TOTAL_SIZE: usize = SIZE_FIELD + 2;
 
-/// Missing bytes of a frame from which on [`FrameDecoder::space`] asks for a read in place. Below, it is cheaper to read a full
-/// buffer, with the frames behind this one, and copy the few bytes.
+/// Minimum number of missing bytes for which [`FrameDecoder::space`] asks for a read directly into the unfinished frame. Below it, reading
+/// a full buffer that includes the following frames and copying the few bytes is cheaper.
 pub const IN_PLACE_MIN: usize = 8 * 1024;
 
-/// The least memory that an unfinished frame is given, in bytes, unless the frame is smaller.
+/// Minimum allocation for an unfinished frame in bytes, unless the whole frame is smaller.
 pub const PARTIAL_MIN: usize = 256;
 
-/// The most room that one read in place is given, in bytes. Fresh memory costs a page fault for every 4 KiB, so a large
-/// root is touched a step at a time.
+/// Maximum size in bytes of one read directly into an unfinished frame. Fresh memory costs a page fault per 4 KiB, so a large allocation is
+/// touched in steps.
 const IN_PLACE_MAX: usize = 256 * 1024;
 
-/// A frame that breaks the rules of framing. The connection has no next frame: it must be closed, without an answer.
+/// A violation of the framing rules. No further frames can be read, and the connection must be closed without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FrameError {
-    /// The frame is larger than this side accepts.
+    /// The frame exceeds the decoder's size limit.
     #[error(
         "frame of {frame} bytes is larger than the limit of {limit} bytes (maxMessageSize + {FRAME_PADDING}); send smaller messages or raise maxMessageSize"
     )]
     TooLarge {
-        /// Bytes of the whole frame, its size field included.
+        /// The size of the whole frame in bytes, including its size field.
         frame: usize,
-        /// Largest frame accepted, in the same measure.
+        /// The maximum frame size in bytes, including the size field.
         limit: usize,
     },
-    /// What stands where a size should is the head of a TLS record.
+    /// The size field holds the start of a TLS record header.
     #[error(
         "the peer speaks TLS, this side does not: pulsar+ssl:// goes with the broker's TLS port, pulsar:// with its plain one"
     )]
     Tls,
-    /// `total_size` leaves no room for a command.
+    /// `total_size` is too small to hold a command.
     #[error(
         "frame announces {total_size} bytes, too few for a command: the peer does not speak the Pulsar protocol"
     )]
@@ -55,7 +55,7 @@ pub enum FrameError {
         /// The `total_size` field.
         total_size: usize,
     },
-    /// The command is said to be longer than the frame.
+    /// The command's announced size exceeds the frame.
     #[error("command of {command_size} bytes does not fit its frame of total_size {total_size}")]
     CommandBeyondFrame {
         /// The `cmd_size` field.
@@ -65,20 +65,20 @@ pub enum FrameError {
     },
 }
 
-/// One whole frame, sharing the memory it was read into.
+/// One complete frame, which shares the buffer that it was read into.
 #[derive(Clone)]
 pub struct Frame {
-    /// `cmd_size`, command and rest: everything behind `total_size`. At least 4 + `command_len` bytes.
+    /// Everything after the `total_size` field: `cmd_size`, the command and the rest. At least 4 + `command_len` bytes.
     buf: Bytes,
     command_len: usize,
     root_capacity: usize,
 }
 
 impl Frame {
-    /// A frame from everything behind its `total_size` field, as if it had just been received.
+    /// Creates a frame from the bytes after its `total_size` field, as if it had just been received.
     ///
     /// # Errors
-    /// As [`FrameDecoder::next_frame`], the limit aside.
+    /// As [`FrameDecoder::next_frame`], except that no size limit applies.
     pub fn from_body(received: impl Into<Received>) -> Result<Self, FrameError> {
         let Received {
             bytes: buf,
@@ -97,7 +97,7 @@ impl Frame {
         })
     }
 
-    /// The encoded `BaseCommand`.
+    /// Returns the encoded `BaseCommand`.
     #[must_use]
     #[inline]
     pub fn command(&self) -> &[u8] {
@@ -106,7 +106,7 @@ impl Frame {
             .unwrap_or_default()
     }
 
-    /// Everything behind the command: of a SEND, the entry to store.
+    /// Returns the bytes after the command. For a SEND, this is the entry to store.
     #[must_use]
     #[inline]
     pub fn rest(&self) -> &[u8] {
@@ -115,32 +115,33 @@ impl Frame {
             .unwrap_or_default()
     }
 
-    /// [`rest`](Self::rest), sharing and keeping alive the memory.
+    /// Returns [`rest`](Self::rest) as `Bytes`, which keep the underlying buffer alive.
     #[must_use]
     pub fn rest_bytes(&self) -> Bytes {
         self.buf.slice(SIZE_FIELD + self.command_len..)
     }
 
-    /// Bytes of the frame behind its `total_size` field: the value of that field.
+    /// Returns the value of the frame's `total_size` field, which is the number of bytes after that field.
     #[must_use]
     #[allow(clippy::len_without_is_empty, reason = "a frame is never empty")]
     pub fn len(&self) -> usize {
         self.buf.len()
     }
 
-    /// Capacity of the root that this frame keeps alive, in bytes.
+    /// Returns the capacity in bytes of the allocation that this frame keeps alive.
     #[must_use]
     pub fn root_capacity(&self) -> usize {
         self.root_capacity
     }
 
-    /// Whether waiting frames should be [compacted](Self::compact): they keep more than twice their own size alive.
+    /// Returns whether the frame keeps more than twice its own size alive, so that it should be [compacted](Self::compact) if it has to
+    /// wait.
     #[must_use]
     pub fn pins_much(&self) -> bool {
         self.root_capacity > self.buf.len().saturating_mul(2)
     }
 
-    /// The same frame in a root of exactly its own size, so that it no longer keeps alive what else was received with it.
+    /// Copies the frame into an allocation of exactly its own size, so that it no longer keeps the shared receive buffer alive.
     #[must_use]
     pub fn compact(&self, accounting: Option<Arc<dyn Accounting>>) -> Self {
         let mut root = Root::new(self.buf.len(), accounting);
@@ -165,17 +166,17 @@ impl fmt::Debug for Frame {
     }
 }
 
-/// A frame of known size of which some bytes are missing.
+/// A partially received frame of known size.
 ///
-/// A size is only announced, so no memory is given for it: the root holds what has arrived and grows with it, to at most twice as much,
-/// unless [`FrameDecoder::reserve_frame`] says otherwise.
+/// The announced size is untrusted, so it is not allocated in advance. The buffer grows with the received bytes, to at most twice their
+/// size, unless [`FrameDecoder::reserve_frame`] is called.
 struct Partial {
-    /// At most `total` bytes.
+    /// The frame's buffer, with a capacity of at most `total` bytes.
     root: Root,
     /// The frame's `total_size`.
     total: usize,
     filled: usize,
-    /// The command size was readable and right.
+    /// Whether the command size field has been received and validated.
     command_checked: bool,
 }
 
@@ -193,7 +194,7 @@ impl Partial {
         self.total.saturating_sub(self.filled)
     }
 
-    /// The capacity that the next read needs.
+    /// Returns the buffer capacity that the next read needs.
     fn next_capacity(&self) -> usize {
         match self.root.capacity() {
             capacity if capacity > self.filled => capacity,
@@ -206,7 +207,7 @@ impl Partial {
         debug_assert!(grown, "nobody has a slice of an unfinished frame");
     }
 
-    /// Room for the next `len` bytes, or for as many as the frame and its root have.
+    /// Returns writable space for the next `len` bytes, limited by the frame's size and the buffer's capacity.
     fn space(&mut self, len: usize) -> &mut [u8] {
         let filled = self.filled;
         self.root
@@ -221,7 +222,8 @@ impl Partial {
         n
     }
 
-    /// Takes what of `from` belongs to the frame; memory for it is there already, so it is only moved.
+    /// Copies the bytes of `from` that belong to this frame, growing the buffer if necessary, and returns their number. The bytes are
+    /// already in memory, so they are only being moved.
     fn take(&mut self, from: &[u8], accounting: Option<&Arc<dyn Accounting>>) -> usize {
         let wanted = self.missing().min(from.len());
         if wanted > self.root.capacity().saturating_sub(self.filled) {
@@ -232,25 +234,26 @@ impl Partial {
     }
 }
 
-/// The memory for a frame of `total` bytes of which `arrived` are there: twice these, so that it is copied a bounded number of times.
+/// Returns the buffer capacity for a frame of `total` bytes of which `arrived` have been received. Doubling bounds how often the frame is
+/// copied.
 fn partial_capacity(total: usize, arrived: usize) -> usize {
     total.min(arrived.saturating_mul(2).max(PARTIAL_MIN))
 }
 
-/// Cuts the bytes of one connection into frames, without copying those that arrive whole.
+/// Splits the byte stream of one connection into frames. Frames that arrive within one read are not copied.
 ///
-/// The cycle of a read: [`push`](Self::push) what came, [`next_frame`](Self::next_frame) until it answers `None`, then
-/// [`settle`](Self::settle) so that an unfinished frame does not keep the shared receive buffer alive. When
-/// [`space`](Self::space) answers, the read should go there and be reported by [`advance`](Self::advance) instead of `push`.
+/// After each read, [`push`](Self::push) the bytes, call [`next_frame`](Self::next_frame) until it returns `None`, and then call
+/// [`settle`](Self::settle), so that an unfinished frame does not keep the shared receive buffer alive. If [`space`](Self::space) returns a
+/// buffer, read into that buffer and call [`advance`](Self::advance) instead of `push`.
 ///
-/// After an error every further call of `next_frame` answers the same error.
+/// After an error, every further call of `next_frame` returns the same error.
 pub struct FrameDecoder {
-    /// Largest frame accepted, `total_size` field included.
+    /// Maximum frame size in bytes, including the `total_size` field.
     max_frame: usize,
-    /// Pushed and not yet cut.
+    /// Bytes that were pushed and not yet split into frames.
     input: Bytes,
     input_root: usize,
-    /// Start of a size field that did not arrive whole.
+    /// The first bytes of a partially received size field.
     head: [u8; SIZE_FIELD],
     head_len: usize,
     /// `total_size` of the frame whose body is next in `input`.
@@ -261,8 +264,8 @@ pub struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    /// A decoder that accepts frames of `max_frame` bytes at most, the 4 bytes of `total_size` included: the largest message plus
-    /// [`FRAME_PADDING`].
+    /// Creates a decoder for frames of at most `max_frame` bytes, including the 4 bytes of `total_size`. This is normally the maximum
+    /// message size plus [`FRAME_PADDING`].
     #[must_use]
     pub fn new(max_frame: usize) -> Self {
         Self {
@@ -278,14 +281,15 @@ impl FrameDecoder {
         }
     }
 
-    /// Where to read next if a large unfinished frame is being assembled: some or all of its missing bytes, and nothing behind them.
-    /// `None` if little or nothing ([`IN_PLACE_MIN`]) is missing: read into the core's buffer then, and push.
+    /// Returns the buffer to read into if a large frame is being assembled. It covers some or all of the frame's missing bytes, and nothing
+    /// beyond them. Returns `None` if fewer than [`IN_PLACE_MIN`] bytes are missing. In that case, read into the shared receive buffer and
+    /// call `push`.
     pub fn space(&mut self) -> Option<&mut [u8]> {
         self.missing_space(IN_PLACE_MIN)
     }
 
-    /// Like [`space`](Self::space) for any number of missing bytes. Where the frame's root is full, it grows to
-    /// [`next_capacity`](Self::next_capacity) first.
+    /// Like [`space`](Self::space), but with the threshold `min`. If the frame's buffer is full, it first grows to
+    /// [`next_capacity`](Self::next_capacity).
     pub fn missing_space(&mut self, min: usize) -> Option<&mut [u8]> {
         let partial = self.partial.as_mut()?;
         if partial.missing() < min.max(1) {
@@ -298,8 +302,8 @@ impl FrameDecoder {
         Some(partial.space(IN_PLACE_MAX))
     }
 
-    /// Gives the unfinished frame a root of its whole size now, so that it is not copied again as it grows. For who has
-    /// set that much memory aside for it.
+    /// Grows the unfinished frame's buffer to the frame's full size, so that it is not copied again. For callers that have reserved that
+    /// much memory.
     pub fn reserve_frame(&mut self) {
         if let Some(partial) = &mut self.partial
             && partial.root.capacity() < partial.total
@@ -308,20 +312,20 @@ impl FrameDecoder {
         }
     }
 
-    /// The capacity that the root of the unfinished frame has once there is room in it for the next read: more than
-    /// [`retained`](Self::retained) if it has to grow. Who limits memory asks before it reads.
+    /// Returns the capacity that the unfinished frame's buffer needs for the next read. It exceeds [`retained`](Self::retained) if the
+    /// buffer has to grow, so a caller that limits memory checks it before reading.
     #[must_use]
     pub fn next_capacity(&self) -> Option<usize> {
         self.partial.as_deref().map(Partial::next_capacity)
     }
 
-    /// Bytes still missing of the frame being assembled, if its size is known.
+    /// Returns the number of bytes still missing from the frame being assembled, if its size is known.
     #[must_use]
     pub fn missing(&self) -> Option<usize> {
         self.partial.as_deref().map(Partial::missing)
     }
 
-    /// `n` bytes were read into [`space`](Self::space).
+    /// Records that `n` bytes were read into the buffer from [`space`](Self::space).
     pub fn advance(&mut self, n: usize) {
         if let Some(partial) = &mut self.partial {
             partial.filled = partial
@@ -332,10 +336,10 @@ impl FrameDecoder {
         }
     }
 
-    /// Takes bytes that were read into the core's buffer.
+    /// Adds bytes that were read into the shared receive buffer.
     ///
-    /// Meant to be called when `next_frame` has answered `None`. Whatever is then still unread is joined with the new bytes in one
-    /// more counted root.
+    /// Call this after `next_frame` has returned `None`. Otherwise the unread input is copied together with the new bytes into an
+    /// additional counted allocation.
     pub fn push(&mut self, received: impl Into<Received>) {
         let Received {
             bytes,
@@ -361,10 +365,10 @@ impl FrameDecoder {
         self.input = root.slice(root.capacity());
     }
 
-    /// The next whole frame, or `None` if more bytes are needed.
+    /// Returns the next complete frame, or `None` if more bytes are needed.
     ///
     /// # Errors
-    /// As soon as a size field is readable that breaks the rules, before the frame has arrived. Nothing more can be read then.
+    /// As soon as an invalid size field is received, even before the rest of the frame. No further frames can then be read.
     pub fn next_frame(&mut self) -> Result<Option<Frame>, FrameError> {
         if let Some(error) = &self.failed {
             return Err(**error);
@@ -378,8 +382,8 @@ impl FrameDecoder {
         result
     }
 
-    /// Moves an unfinished frame out of the shared receive buffer: less than a size field is kept in the decoder itself, more goes
-    /// to a root of its own of at most twice the bytes that have arrived. To be called when [`next_frame`](Self::next_frame) has answered `None`.
+    /// Moves an unfinished frame out of the shared receive buffer. A partial size field is stored in the decoder itself. Anything more goes
+    /// to a separate allocation of at most twice the received bytes. Call this after [`next_frame`](Self::next_frame) has returned `None`.
     pub fn settle(&mut self, accounting: Option<&Arc<dyn Accounting>>) {
         let same = match (&self.accounting, accounting) {
             (Some(old), Some(new)) => Arc::ptr_eq(old, new),
@@ -406,8 +410,8 @@ impl FrameDecoder {
         self.let_go_of_empty_input();
     }
 
-    /// Moves input that is not cut yet out of the shared receive buffer, into a root of exactly its size. For a connection whose
-    /// frames must wait, so that it does not keep alive much more than it has to.
+    /// Moves the undecoded input out of the shared receive buffer into an allocation of exactly its size. Use this for a connection whose
+    /// frames must wait, so that it does not keep the whole buffer alive.
     pub fn compact(&mut self, accounting: Option<&Arc<dyn Accounting>>) {
         if self.input.is_empty() || self.input_root == self.input.len() {
             return;
@@ -420,7 +424,7 @@ impl FrameDecoder {
         self.input_root = root.capacity();
     }
 
-    /// The `total_size` of the unfinished frame, once it was readable.
+    /// Returns the `total_size` of the unfinished frame, once that field has been received.
     #[must_use]
     pub fn announced(&self) -> Option<usize> {
         self.partial
@@ -429,13 +433,13 @@ impl FrameDecoder {
             .or(self.total_size)
     }
 
-    /// Bytes there are of the unfinished frame, once its size was readable.
+    /// Returns the number of bytes received of the unfinished frame, once its size is known.
     #[must_use]
     pub fn arrived(&self) -> Option<usize> {
         self.partial.as_ref().map(|partial| partial.filled)
     }
 
-    /// Bytes of memory this decoder itself keeps alive: the root of an unfinished frame, and the root of input not yet cut.
+    /// Returns the bytes of memory that this decoder keeps alive: the allocations of the unfinished frame and of the undecoded input.
     #[must_use]
     pub fn retained(&self) -> usize {
         let input = if self.input.is_empty() {
@@ -449,7 +453,7 @@ impl FrameDecoder {
             + input
     }
 
-    /// Whether the last byte taken ended a frame, so that the peer may close the connection without losing anything.
+    /// Returns whether the input ends at a frame boundary, so that the peer may close the connection without losing data.
     #[must_use]
     pub fn is_between_frames(&self) -> bool {
         self.partial.is_none()
@@ -515,7 +519,7 @@ impl FrameDecoder {
             u32::from_be_bytes(self.head) as usize
         };
         if size.saturating_add(SIZE_FIELD) > self.max_frame {
-            // An alert or a handshake message, and the major version: RFC 8446, section 5.1.
+            // The content type of a TLS alert or handshake record, followed by the major version (RFC 8446, section 5.1).
             if matches!(size >> 16, 0x1503 | 0x1603) {
                 return Err(FrameError::Tls);
             }
@@ -538,7 +542,7 @@ impl FrameDecoder {
         self.input.advance(n);
     }
 
-    /// Even an empty slice keeps its root alive.
+    /// Drops the input if it is empty, because even an empty slice keeps its allocation alive.
     fn let_go_of_empty_input(&mut self) {
         if self.input.is_empty() {
             self.input = Bytes::new();
@@ -546,7 +550,7 @@ impl FrameDecoder {
         }
     }
 
-    /// Remembers the error and lets go of all memory: nothing of it will be read.
+    /// Stores the error and releases all buffers, since no further frames will be read.
     fn fail(&mut self, error: FrameError) {
         self.failed = Some(Box::new(error));
         self.partial = None;
@@ -583,7 +587,7 @@ fn read_size(field: &[u8]) -> Option<usize> {
         .map(|field| u32::from_be_bytes(field) as usize)
 }
 
-/// Copies as much as fits and answers how much that was.
+/// Copies as many bytes as fit, and returns their number.
 fn copy(from: &[u8], to: &mut [u8]) -> usize {
     let n = from.len().min(to.len());
     if let (Some(from), Some(to)) = (from.get(..n), to.get_mut(..n)) {

@@ -1,5 +1,5 @@
-//! Writing frames. The replies sent most often are written straight into the output, without building a message first; their
-//! bytes are the same.
+//! Encodes frames. The most frequent commands are written directly into the output without building
+//! a protobuf message first, and produce the same bytes.
 
 mod short;
 
@@ -18,9 +18,11 @@ pub fn command(command: &BaseCommand, out: &mut BytesMut) {
     command_with_rest(command, 0, out);
 }
 
-/// Writes the head of a frame: `rest_len` bytes, which the caller appends, follow the command.
+/// Writes the size fields and the command of a frame. The caller then appends `rest_len` more
+/// bytes.
 ///
-/// The caller keeps frames within the limit the peer was told; sizes are 32 bits on the wire.
+/// The caller must keep frames within the limit announced to the peer. Sizes are 32 bits on the
+/// wire.
 pub fn command_with_rest(command: &BaseCommand, rest_len: usize, out: &mut BytesMut) {
     let len = command.encoded_len();
     out.reserve(SIZES_LEN + len);
@@ -29,28 +31,28 @@ pub fn command_with_rest(command: &BaseCommand, rest_len: usize, out: &mut Bytes
     let _ = command.encode(out);
 }
 
-/// What a MESSAGE command says about the entry behind it.
+/// The fields of a MESSAGE command, which describe the entry that follows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MessageHead<'a> {
-    /// Consumer, as numbered by the client on this connection.
+    /// The consumer id that the client chose on this connection.
     pub consumer_id: u64,
-    /// Ledger of the entry.
+    /// The ledger id of the entry.
     pub ledger: u64,
-    /// Entry in the ledger.
+    /// The entry id within the ledger.
     pub entry: u64,
-    /// Partition of the topic, −1 if it has none. Always written.
+    /// The partition index, or −1 if the topic is not partitioned. Always written.
     pub partition: i32,
-    /// Times the entry was redelivered; written if above 0.
+    /// Number of times that the entry was redelivered. Written if above 0.
     pub redelivery_count: u32,
-    /// Bits of the messages of a batch that are still to be consumed; written if not empty.
+    /// The bitset of the batch's unacknowledged messages. Written if not empty.
     pub ack_set: &'a [i64],
-    /// Epoch of the consumer, if it sent one.
+    /// The consumer's epoch, if the consumer sent one.
     pub consumer_epoch: Option<u64>,
-    /// Permits this delivery takes, in messages. Always written (PIP-491).
+    /// Number of permits that this delivery uses. Always written (PIP-491).
     pub permits: u32,
 }
 
-/// Writes everything of a MESSAGE frame in front of the entry, `rest_len` bytes, which the caller appends.
+/// Writes a MESSAGE frame up to its entry. The caller then appends the entry's `rest_len` bytes.
 #[inline]
 pub fn message_head(out: &mut BytesMut, head: &MessageHead<'_>, rest_len: usize) {
     if !head.ack_set.is_empty() {
@@ -96,24 +98,24 @@ fn message_head_with_ack_set(out: &mut BytesMut, head: &MessageHead<'_>, rest_le
     command_with_rest(&command, rest_len, out);
 }
 
-/// What a SEND command says about the entry behind it.
+/// The fields of a SEND command, which describe the entry that follows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SendHead {
-    /// Producer, as numbered by the client on this connection.
+    /// The producer id that the client chose on this connection.
     pub producer_id: u64,
-    /// Sequence id of the message, or of the first of a batch.
+    /// Sequence id of the message, or of the first message of a batch.
     pub sequence_id: u64,
-    /// Messages in the entry; written if above 1.
+    /// Number of messages in the entry. Written if above 1.
     pub num_messages: i32,
     /// Sequence id of the last message of a batch.
     pub highest_sequence_id: Option<u64>,
-    /// The entry is one chunk of a larger message.
+    /// Whether the entry is one chunk of a larger message.
     pub is_chunk: bool,
-    /// The entry is a marker.
+    /// Whether the entry is a marker.
     pub marker: bool,
 }
 
-/// Writes everything of a SEND frame in front of the entry, `rest_len` bytes, which the caller appends.
+/// Writes a SEND frame up to its entry. The caller then appends the entry's `rest_len` bytes.
 #[inline]
 pub fn send_head(out: &mut BytesMut, head: &SendHead, rest_len: usize) {
     short::frame(out, Type::Send, rest_len, |fields| {
@@ -225,18 +227,20 @@ pub fn pong(out: &mut BytesMut) {
     body(out, Type::Pong, 0, 0);
 }
 
-/// Both size fields.
+/// Encodes a frame's `total_size` and `cmd_size` fields.
 fn sizes(command_len: usize, rest_len: usize) -> [u8; SIZES_LEN] {
     let total = size(4 + command_len + rest_len);
     (u64::from(total) << 32 | u64::from(size(command_len))).to_be_bytes()
 }
 
-/// A frame cannot be longer than its size field can say; such a one would be refused by every peer long before.
+/// Converts a length to a 32-bit size field. It saturates, since every peer would reject such a
+/// large frame anyway.
 fn size(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// Appends a frame up to the end of its command. The caller writes the fields of the command's body: `len` bytes.
+/// Appends a frame's size fields and command envelope, and returns a writer for the `len` bytes of
+/// the command's body.
 #[inline(always)]
 fn body(out: &mut BytesMut, command_type: Type, len: usize, rest_len: usize) -> Fields<'_> {
     let number = command_type as u64;
@@ -252,9 +256,10 @@ fn body(out: &mut BytesMut, command_type: Type, len: usize, rest_len: usize) -> 
     fields
 }
 
-/// The room that is left for a command's fields. A slice stays in registers, which the length of a `BytesMut` does not.
+/// A writer into the remaining space for a command's fields. It uses a slice, which stays in
+/// registers, unlike the length of a `BytesMut`.
 ///
-/// The fields have numbers below 16, so their keys are one byte.
+/// All field numbers are below 16, so each key is one byte.
 struct Fields<'a>(&'a mut [u8]);
 
 impl Fields<'_> {
@@ -299,7 +304,7 @@ pub(crate) fn varint(out: &mut impl BufMut, mut value: u64) {
 }
 
 fn varint_len(value: u64) -> usize {
-    // Seven bits a byte, and 0 takes one too.
+    // Each byte holds seven bits, and the value 0 also needs one byte.
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 

@@ -1,4 +1,5 @@
-//! Entries: what a producer sends behind its SEND, what is stored, and what a consumer gets behind its MESSAGE.
+//! Parses and writes entries. An entry follows a producer's SEND, is stored, and follows a
+//! consumer's MESSAGE. Its layout is:
 //!
 //! `[0x0e02, size, broker entry metadata] [0x0e01, CRC-32C] metadata size, metadata, payload`
 
@@ -20,67 +21,69 @@ use crate::hot::MetadataView;
 use crate::required::decode_metadata;
 use crate::wire::{self, LEN, Malformed, NESTING, Reader};
 
-/// A checksum follows.
+/// The magic number that precedes an entry's checksum.
 pub const MAGIC_CHECKSUM: u16 = 0x0e01;
-/// Broker entry metadata follows.
+/// The magic number that precedes broker entry metadata.
 pub const MAGIC_BROKER_METADATA: u16 = 0x0e02;
 
-/// Magic and checksum, in bytes.
+/// Size in bytes of the checksum and its magic number.
 const CHECKSUM_LEN: usize = 6;
 
-/// An entry that cannot even be stored: the connection that sent it must be closed.
+/// An entry that is too malformed to be stored. The connection that sent it must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum EntryError {
-    /// Nothing, or a single byte, behind the command.
+    /// Fewer than two bytes follow the command.
     #[error("the SEND carries {0} bytes behind its command, too few for an entry")]
     TooShort(usize),
-    /// The magic of a checksum, and less than a checksum behind it.
+    /// The checksum's magic number is followed by fewer than four bytes.
     #[error("the checksum of the entry is cut off")]
     ChecksumCut,
 }
 
-/// The checksum sent does not match the bytes it covers.
+/// An entry's checksum does not match the bytes that it covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("the entry has the checksum {computed:#010x}, but {sent:#010x} was sent")]
 pub struct ChecksumMismatch {
-    /// As sent.
+    /// The checksum that the entry carries.
     pub sent: u32,
-    /// Of the bytes received.
+    /// The checksum computed from the received bytes.
     pub computed: u32,
 }
 
-/// The parts of an entry, borrowed.
+/// The parts of an entry, borrowed from its bytes.
 ///
-/// As little as possible is refused: an entry whose metadata cannot be read is stored all the same, and dropped when it would be
-/// delivered.
+/// Parsing is deliberately lenient. An entry with unreadable metadata is still stored, and is
+/// dropped at delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry<'a> {
     /// The encoded `BrokerEntryMetadata`, if the entry has it.
     pub broker_metadata: Option<&'a [u8]>,
     /// The checksum as sent, if there is one.
     pub checksum: Option<u32>,
-    /// The encoded `MessageMetadata`, or `None` if its size is cut off or says more than is there.
+    /// The encoded `MessageMetadata`, or `None` if its size field is truncated or exceeds the
+    /// entry.
     pub metadata: Option<&'a [u8]>,
     /// The payload; empty if there is no metadata.
     pub payload: &'a [u8],
-    /// From the checksum's magic, or else the metadata size, to the end.
+    /// The entry without broker entry metadata, starting at the checksum's magic number or, without
+    /// a checksum, at the metadata size.
     stored: &'a [u8],
-    /// From the metadata size to the end: what the checksum covers.
+    /// The bytes that the checksum covers, from the metadata size to the end.
     covered: &'a [u8],
 }
 
 impl<'a> Entry<'a> {
-    /// Takes apart what stands behind a SEND or MESSAGE command, or a stored entry.
+    /// Parses a stored entry, or the bytes that follow a SEND or MESSAGE command.
     ///
     /// # Errors
-    /// If less than two bytes are there, or the checksum is cut off.
+    /// If there are fewer than two bytes, or the checksum is truncated.
     #[inline]
     pub fn parse(bytes: &'a [u8]) -> Result<Self, EntryError> {
         let (broker_metadata, stored) = match split_magic(bytes) {
             None => return Err(EntryError::TooShort(bytes.len())),
             Some((MAGIC_BROKER_METADATA, rest)) => match split_sized(rest) {
                 Some((metadata, rest)) => (Some(metadata), rest),
-                // Unreadable: nothing behind it can be found.
+                // The broker entry metadata is truncated, so the other parts cannot be located.
                 None => {
                     let (stored, nothing) = (bytes, bytes.get(..0).unwrap_or_default());
                     return Ok(Self {
@@ -116,10 +119,10 @@ impl<'a> Entry<'a> {
         })
     }
 
-    /// Compares the checksum sent with the bytes it covers. An entry without checksum passes.
+    /// Verifies the entry's checksum. An entry without a checksum passes.
     ///
     /// # Errors
-    /// If they do not match.
+    /// If the checksum does not match the bytes that it covers.
     pub fn verify_checksum(&self) -> Result<(), ChecksumMismatch> {
         match self.checksum {
             None => Ok(()),
@@ -130,22 +133,23 @@ impl<'a> Entry<'a> {
         }
     }
 
-    /// Reads the metadata in place; `None` if it cannot be found or read.
+    /// Parses the metadata in place. Returns `None` if it is missing or malformed.
     #[must_use]
     pub fn metadata_view(&self) -> Option<MetadataView<'a>> {
         MetadataView::parse(self.metadata?).ok()
     }
 
-    /// Reads the whole metadata.
+    /// Decodes the complete metadata.
     ///
     /// # Errors
-    /// If it cannot be found or read.
+    /// If the metadata is missing or malformed.
     pub fn decode_metadata(&self) -> Result<MessageMetadata, Malformed> {
         decode_metadata(self.metadata.ok_or(Malformed::Truncated)?)
     }
 
-    /// The payload of a batch, uncompressed to `limit` bytes at most, and how many messages it says it has. `None` if
-    /// it is no batch, is encrypted, or cannot be uncompressed.
+    /// Returns a batch's payload, decompressed to at most `limit` bytes, and its announced number
+    /// of messages. Returns `None` if the entry is not a batch, is encrypted, or cannot be
+    /// decompressed.
     #[must_use]
     pub fn unpack_batch(&self, limit: usize) -> Option<(Cow<'a, [u8]>, i32)> {
         let metadata = self.metadata_view()?;
@@ -163,14 +167,15 @@ impl<'a> Entry<'a> {
         Some((payload, count))
     }
 
-    /// Reads the broker entry metadata, if it is there and readable.
+    /// Decodes the broker entry metadata, if it is present and valid.
     #[must_use]
     pub fn decode_broker_metadata(&self) -> Option<BrokerEntryMetadata> {
         BrokerEntryMetadata::decode(self.broker_metadata?).ok()
     }
 
-    /// The time by which the entry is found and expires, in milliseconds since 1970: the broker's timestamp if the entry has
-    /// one, otherwise the producer's publish time. `None` if neither can be read.
+    /// Returns the time used for seeking and expiry, as Unix time in milliseconds. This is the
+    /// broker's timestamp if present, and otherwise the producer's publish time. Returns `None` if
+    /// neither can be read.
     #[must_use]
     pub fn timestamp(&self) -> Option<u64> {
         let stamped = self.decode_broker_metadata();
@@ -178,7 +183,8 @@ impl<'a> Entry<'a> {
         stamped.or_else(|| Some(self.metadata_view()?.publish_time))
     }
 
-    /// The values of all properties with this key, in their order. Empty if the metadata cannot be read.
+    /// Returns the values of all properties named `key`, in order. Empty if the metadata cannot be
+    /// read.
     pub fn property_values(&self, key: &'a str) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         const PROPERTIES: u32 = 4;
         const KEY: u32 = 1;
@@ -188,7 +194,7 @@ impl<'a> Entry<'a> {
             .filter_map(|pair| fields(pair, VALUE).last())
     }
 
-    /// Whether `replicate_to` of the metadata is empty or names this cluster.
+    /// Returns whether the metadata's `replicate_to` is empty or includes `cluster`.
     #[must_use]
     pub fn is_for_cluster(&self, cluster: &str) -> bool {
         const REPLICATE_TO: u32 = 7;
@@ -196,27 +202,30 @@ impl<'a> Entry<'a> {
         named.peek().is_none() || named.any(|name| name == cluster.as_bytes())
     }
 
-    /// The entry without broker entry metadata: what a client gets unless it asked for that.
+    /// Returns the entry without broker entry metadata, as delivered to clients that did not
+    /// request that metadata.
     #[must_use]
     pub fn without_broker_metadata(&self) -> &'a [u8] {
         self.stored
     }
 
-    /// The entry without broker entry metadata and checksum, for peers of protocol versions below 11.
+    /// Returns the entry without broker entry metadata and checksum, for peers with protocol
+    /// versions below 11.
     #[must_use]
     pub fn without_checksum(&self) -> &'a [u8] {
         self.covered
     }
 }
 
-/// Appends an entry with checksum.
+/// Appends a complete entry with a checksum.
 pub fn write(metadata: &MessageMetadata, payload: &[u8], out: &mut BytesMut) {
     out.reserve(CHECKSUM_LEN + 4 + metadata.encoded_len() + payload.len());
     write_head(metadata, payload, out);
     out.put_slice(payload);
 }
 
-/// Appends everything of an entry with checksum that stands in front of its payload, which the caller sends behind it.
+/// Appends an entry up to its payload, including a checksum that covers `payload`. The caller sends
+/// the payload afterwards.
 pub fn write_head(metadata: &MessageMetadata, payload: &[u8], out: &mut BytesMut) {
     let len = metadata.encoded_len();
     out.reserve(CHECKSUM_LEN + 4 + len);
@@ -233,10 +242,10 @@ pub fn write_head(metadata: &MessageMetadata, payload: &[u8], out: &mut BytesMut
     }
 }
 
-/// Bytes of an entry with checksum in front of its metadata.
+/// Size in bytes of the magic number, checksum and metadata size that precede an entry's metadata.
 pub const HEAD_LEN: usize = CHECKSUM_LEN + 4;
 
-/// Appends an entry with checksum whose metadata is encoded already.
+/// Appends a complete entry with a checksum, from already encoded metadata.
 pub fn write_encoded(metadata: &[u8], payload: &[u8], out: &mut BytesMut) {
     out.reserve(HEAD_LEN + metadata.len() + payload.len());
     out.put_u16(MAGIC_CHECKSUM);
@@ -249,14 +258,16 @@ pub fn write_encoded(metadata: &[u8], payload: &[u8], out: &mut BytesMut) {
     sum.copy_from_slice(&checksum::crc32c(covered).to_be_bytes());
 }
 
-/// Appends broker entry metadata; the entry itself, without any, is for the caller to append.
+/// Appends broker entry metadata. The caller then appends the entry, which must not have any of its
+/// own.
 pub fn write_broker_metadata(metadata: &BrokerEntryMetadata, out: &mut BytesMut) {
     out.put_u16(MAGIC_BROKER_METADATA);
     out.put_u32(metadata.encoded_len() as u32);
     let _ = metadata.encode(out);
 }
 
-/// The bytes that broker entry metadata takes at the start of an entry; 0 if the entry has none.
+/// Returns the size in bytes of the broker entry metadata at the start of an entry, or 0 if there
+/// is none.
 #[inline]
 #[must_use]
 pub fn broker_metadata_len(entry: &[u8]) -> usize {
@@ -268,7 +279,8 @@ pub fn broker_metadata_len(entry: &[u8]) -> usize {
     }
 }
 
-/// Every occurrence of a length-delimited field in an encoded message, up to the first malformed byte.
+/// Iterates over all occurrences of a length-delimited field in an encoded message, stopping at the
+/// first malformed byte.
 fn fields(message: &[u8], number: u32) -> impl Iterator<Item = &[u8]> {
     let mut reader = Reader::new(message);
     std::iter::from_fn(move || {
@@ -293,7 +305,7 @@ fn split_u32(bytes: &[u8]) -> Option<(u32, &[u8])> {
     Some((u32::from_be_bytes(*value), rest))
 }
 
-/// A size, as many bytes, and what follows.
+/// Reads a four-byte size, and returns that many bytes and the remainder.
 #[inline]
 fn split_sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (size, rest) = split_u32(bytes)?;

@@ -1,4 +1,5 @@
-//! What a filter sees of the messages in an entry, read in place; and the entry that has only some of them.
+//! Reads in place the message properties and headers that selectors filter on, and builds entries
+//! that contain only the matching messages of a batch.
 
 use bytes::{BufMut, BytesMut};
 use prost::encoding::encode_varint;
@@ -7,24 +8,24 @@ use crate::batch::split_message;
 use crate::entry::{self, Entry};
 use crate::wire::{LEN, NESTING, Reader, VARINT, key};
 
-/// Properties of a message that are read. One with more counts as unreadable.
+/// Maximum number of properties read per message. A message with more is treated as unreadable.
 const PROPERTIES_MAX: usize = 4096;
 
-/// The properties and headers of one message. Reading the next one reuses the memory.
+/// The properties and headers of one message. Reading the next message reuses the allocation.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Headers<'a> {
-    /// Names and values in their order. Neither need be UTF-8.
+    /// The properties as (name, value) pairs in their original order. They need not be valid UTF-8.
     pub properties: Vec<(&'a [u8], &'a [u8])>,
     /// The partition key.
     pub key: Option<&'a [u8]>,
-    /// Milliseconds since 1970, or 0.
+    /// The event time as Unix time in milliseconds, or 0 if unset.
     pub event_time: u64,
-    /// The producer's number for the message, or 0.
+    /// The message's sequence id, or 0 if absent.
     pub sequence_id: u64,
 }
 
-/// The keys of the fields in one kind of metadata.
+/// The protobuf keys of the relevant fields in `MessageMetadata` or `SingleMessageMetadata`.
 struct Layout {
     properties: u32,
     key: u32,
@@ -46,12 +47,13 @@ const BATCHED: Layout = Layout {
 };
 
 impl<'a> Headers<'a> {
-    /// Reads an entry that is no batch. `None` if it is unreadable.
+    /// Reads the headers of an unbatched entry. Returns `None` if its metadata is unreadable.
     pub fn read_entry(&mut self, entry: &Entry<'a>) -> Option<()> {
         self.read(&ENTRY, entry.metadata?)
     }
 
-    /// Reads the first message of an uncompressed batch, and returns the others. `None` if it is unreadable.
+    /// Reads the headers of the first message of an uncompressed batch, and returns the remaining
+    /// messages. Returns `None` if the message is unreadable.
     pub fn read_batched(&mut self, batch: &'a [u8]) -> Option<&'a [u8]> {
         let (metadata, rest) = split_message(batch)?;
         self.read(&BATCHED, metadata).map(|()| rest)
@@ -93,8 +95,9 @@ fn read_pair(pair: &[u8]) -> Option<(&[u8], &[u8])> {
     name.zip(value)
 }
 
-/// An uncompressed entry with those messages of a stored one for which `keeps` yields true. `batch` is its
-/// [unpacked](Entry::unpack_batch) payload. `None` if either is unreadable.
+/// Builds an uncompressed entry with those messages of the entry `stored` for which `keeps` yields
+/// `true`. `batch` is the entry's [unpacked](Entry::unpack_batch) payload. Returns `None` if either
+/// is unreadable.
 #[must_use]
 pub fn excerpt(
     stored: &[u8],

@@ -1,7 +1,8 @@
-//! The commands that arrive most often, read in place and without allocating.
+//! Zero-allocation, in-place parsers (views) for the most frequent commands.
 //!
-//! Every view accepts exactly the commands that [`decode_command`](crate::decode_command) accepts, and agrees with it on every
-//! value. Fields a view has no use for are still checked, by the tables of the schema.
+//! Every view accepts exactly the commands that [`decode_command`](crate::decode_command) accepts,
+//! and yields the same values. Fields that a view does not use are still validated against the
+//! schema tables.
 
 mod ack;
 mod metadata;
@@ -18,12 +19,12 @@ use vela_proto::tables;
 use crate::required::{MISSING_TYPE, TYPE_KEY, check_field, check_seen, read_type};
 use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
 
-/// Type of a command.
+/// Returns the type of an encoded command.
 ///
-/// The whole command is not checked: that is for the reader of that type to do.
+/// The rest of the command is not validated, which is left to the parser for that type.
 ///
 /// # Errors
-/// If the type is absent or unknown, or the bytes in front of it are not readable.
+/// If the type is absent or unknown, or the bytes before it are malformed.
 #[inline]
 pub fn command_type(command: &[u8]) -> Result<Type, Malformed> {
     let mut reader = Reader::new(command);
@@ -36,9 +37,10 @@ pub fn command_type(command: &[u8]) -> Result<Type, Malformed> {
     Err(MISSING_TYPE)
 }
 
-/// Walks the envelope: checks the type, hands every occurrence of the body to `body`, and checks everything else.
+/// Walks a `BaseCommand`: checks its type, passes each occurrence of the command's body to `body`,
+/// and validates all other fields.
 ///
-/// Protobuf merges a message that occurs twice, hence "every occurrence".
+/// A body can occur several times, because protobuf merges repeated occurrences of a message field.
 #[inline]
 fn envelope<'a>(
     command: &'a [u8],
@@ -69,10 +71,10 @@ fn envelope<'a>(
     Ok(())
 }
 
-/// Nesting left inside the body of a command.
+/// The remaining nesting depth allowed inside a command's body.
 const IN_BODY: u32 = NESTING - 1;
 
-/// Required-field bits: the n-th required field of a message has the n-th bit.
+/// Bits for tracking required fields. The n-th required field of a message has the n-th bit.
 const FIRST: u64 = 1;
 const SECOND: u64 = 2;
 const THIRD: u64 = 4;
@@ -80,29 +82,29 @@ const THIRD: u64 = 4;
 /// A SEND command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SendView {
-    /// Producer, as numbered by the client on this connection.
+    /// The producer id that the client chose on this connection.
     pub producer_id: u64,
-    /// Sequence id of the message, or of the first of a batch.
+    /// Sequence id of the message, or of the first message of a batch.
     pub sequence_id: u64,
-    /// Messages in the entry; 1 if absent. Not checked: a peer may send 0 or less.
+    /// Number of messages in the entry, or 1 if absent. Not validated: a peer may send 0 or less.
     pub num_messages: i32,
     /// Sequence id of the last message of a batch.
     pub highest_sequence_id: Option<u64>,
-    /// Both halves of a transaction id are present.
+    /// Whether both halves of a transaction id are present.
     pub has_txn: bool,
-    /// The entry is one chunk of a larger message.
+    /// Whether the entry is one chunk of a larger message.
     pub is_chunk: bool,
-    /// The entry is a marker.
+    /// Whether the entry is a marker.
     pub marker: bool,
-    /// The producer names the position, as the writer of a shadow topic does.
+    /// Whether the producer specifies the message id, as the writer of a shadow topic does.
     pub has_message_id: bool,
 }
 
 impl SendView {
-    /// Reads an encoded `BaseCommand`.
+    /// Parses a SEND from an encoded `BaseCommand`.
     ///
     /// # Errors
-    /// If it is no well-formed SEND.
+    /// If the command is not a well-formed SEND.
     #[inline]
     pub fn parse(command: &[u8]) -> Result<Self, Malformed> {
         const PRODUCER_ID: u32 = key(1, VARINT);
@@ -166,17 +168,17 @@ impl SendView {
 /// A FLOW command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowView {
-    /// Consumer, as numbered by the client on this connection.
+    /// The consumer id that the client chose on this connection.
     pub consumer_id: u64,
-    /// Permits added, in messages. Not checked: a peer may send 0.
+    /// Number of permits granted. Not validated: a peer may send 0.
     pub permits: u32,
 }
 
 impl FlowView {
-    /// Reads an encoded `BaseCommand`.
+    /// Parses a FLOW from an encoded `BaseCommand`.
     ///
     /// # Errors
-    /// If it is no well-formed FLOW.
+    /// If the command is not a well-formed FLOW.
     #[inline]
     pub fn parse(command: &[u8]) -> Result<Self, Malformed> {
         const CONSUMER_ID: u32 = key(1, VARINT);

@@ -1,9 +1,10 @@
 //! Frames and commands of the Pulsar binary protocol, without any IO.
 //!
-//! Bytes come in through a [`Cumulation`] (one receive buffer per core) and a [`FrameDecoder`] (one per connection) and leave as
-//! [`Frame`]s that share the memory they were read into. That memory is counted where it is allocated, in [`Root`], and
-//! nowhere else. Commands are then read either whole ([`decode_command`]) or, for the few that arrive a million times a
-//! second, in place ([`hot`]). Both refuse the same frames.
+//! Bytes are read into a [`Cumulation`] (one receive buffer per core), and a [`FrameDecoder`] (one
+//! per connection) splits them into [`Frame`]s that share the buffer. That memory is accounted only
+//! where it is allocated, in [`Root`]. Commands are then either decoded completely
+//! ([`decode_command`]) or, for the few that can arrive a million times per second, parsed in place
+//! ([`hot`]). Both reject the same frames.
 //!
 //! Protocol: <https://pulsar.apache.org/docs/next/developing-binary-protocol/>.
 //!

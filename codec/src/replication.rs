@@ -1,42 +1,46 @@
-//! What two Vela clusters add to Pulsar's replication, in fields that Pulsar has.
+//! Vela's extensions to Pulsar's geo-replication protocol, carried in existing protocol fields.
 //!
-//! A position alone does not identify an entry: a copy of a data directory, or an empty one, assigns ledger ids again.
-//! So each SEND also has the [`stamp`] of its source ledger, as `highest_sequence_id`.
+//! A position alone does not identify an entry, because a copied or emptied data directory reuses
+//! ledger ids. So between Vela clusters, each SEND also carries a [`stamp`] that identifies its
+//! source ledger, in `highest_sequence_id`.
 
 use crate::hot::SendView;
 
-/// The key in the metadata of PRODUCER by which a replicator offers stamps.
+/// The PRODUCER metadata key with which a replicator offers to send source ledger stamps.
 pub const STAMPS_OFFERED: &str = "vela.replication.stamps";
-/// The `last_sequence_id` of PRODUCER_SUCCESS by which the target asks for them.
+/// The `last_sequence_id` in PRODUCER_SUCCESS with which the target accepts source ledger stamps.
 pub const STAMPS_ACCEPTED: i64 = -2;
 /// The `highest_sequence_id` in the receipt of a marker, as in Pulsar.
 pub const MARKER_RECEIPT: u64 = 1 << 63;
 
-/// Enough for the milliseconds until the year 2527.
+/// Number of bits for a ledger's opening time, enough for Unix milliseconds until the year 2527.
 const TIME_BITS: u32 = 44;
 
-/// The time at which a ledger was opened, below the low 19 bits of the time at which its topic was created. Both are
-/// milliseconds since 1970.
+/// Builds the stamp that identifies a ledger. The low 44 bits are the ledger's opening time, and
+/// the next 19 bits are the low bits of its topic's creation time. Both are Unix times in
+/// milliseconds.
 #[must_use]
 pub const fn stamp(topic_created_ms: u64, ledger_opened_ms: u64) -> u64 {
     ((topic_created_ms << TIME_BITS) & (u64::MAX >> 1)) | opened_ms(ledger_opened_ms)
 }
 
-/// The stamp in a SEND command.
-// With a second call of the parser in the engine, the compiler would not inline the one that every message passes.
+/// Returns the source ledger stamp of an encoded SEND command.
+// Never inlined: a second call site of the SEND parser in the engine would keep the compiler from
+// inlining the one on every message's path.
 #[inline(never)]
 #[must_use]
 pub fn stamp_of(send: &[u8]) -> Option<u64> {
     SendView::parse(send).ok()?.highest_sequence_id
 }
 
-/// When the ledger of a stamp was opened, milliseconds since 1970.
+/// Returns the time at which a stamp's ledger was opened, as Unix time in milliseconds.
 #[must_use]
 pub const fn opened_ms(stamp: u64) -> u64 {
     stamp & ((1 << TIME_BITS) - 1)
 }
 
-/// False if the topic was created anew between two stamps, except for one time in 2^19.
+/// Returns whether two ledger stamps belong to the same topic. A recreated topic is mistaken for
+/// the same with probability 2^-19.
 #[must_use]
 pub const fn is_same_topic(a: u64, b: u64) -> bool {
     a >> TIME_BITS == b >> TIME_BITS

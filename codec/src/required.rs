@@ -1,4 +1,4 @@
-//! Whole commands, checked for everything the schema demands.
+//! Decodes complete commands and metadata, enforcing the schema's required fields.
 
 use vela_proto::base_command::Type;
 use vela_proto::tables::{self, Kind, Message};
@@ -7,14 +7,16 @@ use vela_proto::{BaseCommand, MessageMetadata, SingleMessageMetadata};
 use crate::text::{bodies, exact, legible};
 use crate::wire::{FIXED64, LEN, Malformed, NESTING, Reader, VARINT};
 
-/// Reads a whole command.
+/// Decodes a complete command.
 ///
-/// Unknown fields are passed over, and an unknown value of an optional enum is kept as a number, for which the accessor of the
-/// field answers the default. Strings that are not UTF-8 are there as their [`text`](crate::text::text()), those of producers in `exact` too.
+/// Unknown fields are skipped. An unknown value of an optional enum is kept as a number, for which
+/// the field's accessor returns the default. Strings that are not UTF-8 are converted with
+/// [`text`](crate::text::text()), and producer commands also keep the original bytes in `exact`.
 ///
 /// # Errors
-/// If the bytes are not a `BaseCommand`, a required field is missing anywhere in it, a required enum has an unknown value, or the
-/// body that `type` announces is absent. The connection must be closed without an answer then.
+/// If the bytes are not a `BaseCommand`, a required field is missing at any depth, a required enum
+/// has an unknown value, or the body that `type` announces is absent. The connection must then be
+/// closed without a response.
 pub fn decode_command(command: &[u8]) -> Result<BaseCommand, Malformed> {
     check_command(command)?;
     decode_checked(&tables::BASE_COMMAND, command, |whole: &mut BaseCommand| {
@@ -28,7 +30,7 @@ pub fn decode_command(command: &[u8]) -> Result<BaseCommand, Malformed> {
     })
 }
 
-/// Reads the metadata of an entry, with the same care as [`decode_command`].
+/// Decodes an entry's metadata, with the same validation as [`decode_command`].
 ///
 /// # Errors
 /// If the bytes are not a `MessageMetadata` with all its required fields.
@@ -41,7 +43,7 @@ pub fn decode_metadata(metadata: &[u8]) -> Result<MessageMetadata, Malformed> {
     })
 }
 
-/// The same for a message of a batch.
+/// Decodes and validates the metadata of a message in a batch.
 pub(crate) fn decode_single(metadata: &[u8]) -> Result<SingleMessageMetadata, Malformed> {
     let message = &tables::SINGLE_MESSAGE_METADATA;
     check(message, metadata)?;
@@ -51,25 +53,28 @@ pub(crate) fn decode_single(metadata: &[u8]) -> Result<SingleMessageMetadata, Ma
     })
 }
 
-/// Decodes what a check has accepted. Then `prost` refuses nothing but strings that are not UTF-8; a test holds the two together. `keep` puts those
-/// beside their texts.
+/// Decodes bytes that have passed validation. `prost` can then fail only on strings that are not
+/// UTF-8, which a test verifies. Such strings are converted to text, and `keep` stores their
+/// original bytes.
 fn decode_checked<M: prost::Message + Default>(
     message: &'static Message,
     bytes: &[u8],
     keep: impl FnOnce(&mut M) -> Result<(), Malformed>,
 ) -> Result<M, Malformed> {
     M::decode(bytes).or_else(|_| {
-        // From a slice: what is kept of the command shall not hold all of it.
+        // Decode from a slice, so that retained fields are copied and do not keep the whole command
+        // alive.
         let mut whole = M::decode(&*legible(message, bytes)?).map_err(|_| Malformed::Truncated)?;
         keep(&mut whole)?;
         Ok(whole)
     })
 }
 
-/// Checks that `bytes` are the given message, with all required fields in it and in the messages nested in it.
+/// Checks that `bytes` encode the given message, with all required fields in it and in its nested
+/// messages.
 ///
 /// # Errors
-/// If they are not.
+/// If the bytes are malformed or a required field is missing.
 pub fn check(message: &'static Message, bytes: &[u8]) -> Result<(), Malformed> {
     check_message(message, bytes, NESTING)
 }
@@ -77,7 +82,7 @@ pub fn check(message: &'static Message, bytes: &[u8]) -> Result<(), Malformed> {
 pub(crate) fn check_command(command: &[u8]) -> Result<(), Malformed> {
     let mut reader = Reader::new(command);
     let mut command_type = None;
-    // Bit n: field n is present. Numbers of the schema end at 82.
+    // Bit n is set if field n is present. The schema's field numbers end at 82.
     let mut present = 0u128;
     while let Some(key) = reader.key()? {
         if key == TYPE_KEY {
@@ -98,7 +103,7 @@ pub(crate) fn check_command(command: &[u8]) -> Result<(), Malformed> {
     Ok(())
 }
 
-/// Key of `BaseCommand.type`.
+/// The protobuf key of `BaseCommand.type`.
 pub(crate) const TYPE_KEY: u32 = crate::wire::key(1, VARINT);
 
 /// The error of a command without a type.
@@ -107,7 +112,7 @@ pub(crate) const MISSING_TYPE: Malformed = Malformed::Missing {
     field: "type",
 };
 
-/// The value of `BaseCommand.type`, whose key was just read.
+/// Reads the value of `BaseCommand.type`, whose key was just read.
 #[inline]
 pub(crate) fn read_type(reader: &mut Reader<'_>) -> Result<Type, Malformed> {
     let value = reader.varint()? as i32;
@@ -127,7 +132,7 @@ fn check_message(message: &'static Message, bytes: &[u8], nesting: u32) -> Resul
     check_seen(message, seen)
 }
 
-/// Checks that all bits of required fields are among those seen.
+/// Checks that `seen` has the bits of all the message's required fields.
 #[inline]
 pub(crate) fn check_seen(message: &'static Message, seen: u64) -> Result<(), Malformed> {
     if seen & message.required == message.required {
@@ -150,7 +155,8 @@ fn missing(message: &'static Message, seen: u64) -> Malformed {
     }
 }
 
-/// Checks one field whose key was just read, and passes over it. Answers the field's bit if it is required.
+/// Validates and skips one field whose key was just read. Returns the field's bit if it is
+/// required, and otherwise 0.
 pub(crate) fn check_field(
     message: &'static Message,
     key: u32,

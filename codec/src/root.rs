@@ -1,23 +1,25 @@
-//! One receive allocation, counted from its birth until its last slice is gone.
+//! Receive buffer allocations, each accounted from its creation until its last slice is dropped.
 
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Told about every byte of receive memory when it is allocated and when it is freed.
+/// Is notified whenever receive buffer memory is allocated or freed.
 ///
-/// Both are called on whatever thread allocates or drops, so they must be cheap and must not block.
+/// Both methods are called on whichever thread allocates or drops, so they must be cheap and must
+/// not block.
 pub trait Accounting: Send + Sync {
-    /// `bytes` more are alive.
+    /// Records that `bytes` more bytes were allocated.
     fn allocated(&self, bytes: usize);
-    /// `bytes` that [`allocated`](Self::allocated) announced are gone.
+    /// Records that `bytes` bytes reported by [`allocated`](Self::allocated) were freed.
     fn released(&self, bytes: usize);
 }
 
-/// The memory itself. Its drop, wherever it happens, is the one place that subtracts.
+/// The allocation behind a [`Root`]. Its `Drop` is the only place that reports the memory as freed.
 struct Memory {
-    /// Its capacity is what is counted. Behind its length nothing was touched yet.
+    /// The buffer, whose whole capacity is accounted. The bytes beyond its length have not been
+    /// touched yet.
     data: Vec<u8>,
     accounting: Option<Arc<dyn Accounting>>,
 }
@@ -30,7 +32,7 @@ impl Drop for Memory {
     }
 }
 
-/// Keeps the memory alive for the slices of a [`Bytes`].
+/// The owner of a [`Bytes`] value, which keeps the allocation alive for all its slices.
 struct Hold(Arc<Memory>);
 
 impl AsRef<[u8]> for Hold {
@@ -39,22 +41,24 @@ impl AsRef<[u8]> for Hold {
     }
 }
 
-/// One receive allocation: zeroed memory of fixed capacity whose slices keep all of it alive.
+/// One receive buffer allocation: zeroed memory of fixed capacity, all of which stays alive as long
+/// as any slice of it does.
 ///
-/// The *capacity*, not what was filled, is what the machine pays, so that is what is counted: added when allocated, subtracted
-/// when the root and the last slice of it are gone.
+/// The whole *capacity* is accounted, not only the filled part, because that is the memory in use.
+/// It is added on allocation, and subtracted when the `Root` and its last slice have been dropped.
 pub struct Root {
     memory: Arc<Memory>,
 }
 
 impl Root {
-    /// Allocates `capacity` zeroed bytes and counts them in `accounting`; `None` counts them nowhere.
+    /// Allocates `capacity` zeroed bytes and reports them to `accounting`, if given.
     #[must_use]
     pub fn new(capacity: usize, accounting: Option<Arc<dyn Accounting>>) -> Self {
         Self::of(vec![0; capacity], accounting)
     }
 
-    /// Like [`new`](Self::new), but bytes are zeroed only when [`front`](Self::front) asks for them.
+    /// Like [`new`](Self::new), but the bytes are zeroed lazily, when [`front`](Self::front)
+    /// requests them.
     pub(crate) fn untouched(capacity: usize, accounting: Option<Arc<dyn Accounting>>) -> Self {
         Self::of(Vec::with_capacity(capacity), accounting)
     }
@@ -68,8 +72,9 @@ impl Root {
         }
     }
 
-    /// Grows by untouched bytes to `capacity`, in place where the allocator can, and is counted in `accounting` from
-    /// now on. False, and nothing changes, while a slice of it is alive.
+    /// Grows the allocation to `capacity` without touching the new bytes, in place if the allocator
+    /// can, and moves it to `accounting`. Returns `false` and changes nothing if a slice is still
+    /// alive.
     pub(crate) fn grow(
         &mut self,
         capacity: usize,
@@ -81,7 +86,8 @@ impl Root {
         let data = &mut memory.data;
         let before = data.capacity();
         data.reserve_exact(capacity.saturating_sub(data.len()));
-        // Both are counted for a moment, for the allocator may have had to copy.
+        // Count both the old and the new capacity briefly, because the allocator may have had to
+        // copy.
         if let Some(accounting) = &accounting {
             accounting.allocated(data.capacity());
         }
@@ -91,13 +97,14 @@ impl Root {
         true
     }
 
-    /// Bytes allocated.
+    /// Returns the number of bytes allocated.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.memory.data.capacity()
     }
 
-    /// The first `len` bytes (at most those that were touched), sharing the memory. Costs one small allocation; slices of the result cost none.
+    /// Returns the first `len` bytes (at most the initialized bytes) without copying. This costs
+    /// one small allocation, and slicing the result costs none.
     #[must_use]
     pub fn slice(&self, len: usize) -> Bytes {
         let mut bytes = Bytes::from_owner(Hold(Arc::clone(&self.memory)));
@@ -105,12 +112,13 @@ impl Root {
         bytes
     }
 
-    /// The whole memory for writing, or `None` while a slice of it is alive.
+    /// Returns the whole buffer for writing, or `None` while a slice of it is alive.
     pub fn writable(&mut self) -> Option<&mut [u8]> {
         self.front(usize::MAX)
     }
 
-    /// The first `len` bytes (at most the capacity) for writing, or `None` while a slice of it is alive.
+    /// Returns the first `len` bytes (at most the capacity) for writing, or `None` while a slice of
+    /// the buffer is alive.
     pub(crate) fn front(&mut self, len: usize) -> Option<&mut [u8]> {
         let data = &mut Arc::get_mut(&mut self.memory)?.data;
         let len = len.min(data.capacity());

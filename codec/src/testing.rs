@@ -1,4 +1,4 @@
-//! What several tests share.
+//! Helpers shared by the codec's tests.
 
 #![allow(
     clippy::unwrap_used,
@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use crate::{Accounting, Frame, FrameDecoder, FrameError};
 
-/// Largest frame by default: 5 MiB and the padding.
+/// The default maximum frame size: 5 MiB plus the frame padding.
 pub(crate) const MAX_FRAME: usize = 5_253_120;
 
 #[derive(Default)]
@@ -59,7 +59,7 @@ pub(crate) fn hex(text: &str) -> Vec<u8> {
         .collect()
 }
 
-/// The bytes of `tests/data/frames/{name}.hex`.
+/// Returns the bytes of the fixture `tests/data/frames/{name}.hex`.
 pub(crate) fn frame_bytes(name: &str) -> Vec<u8> {
     let path = frames_dir().join(format!("{name}.hex"));
     let text = std::fs::read_to_string(&path)
@@ -70,14 +70,14 @@ pub(crate) fn frame_bytes(name: &str) -> Vec<u8> {
         .collect::<String>())
 }
 
-/// What a decoder makes of these bytes alone.
+/// Pushes `bytes` into a new decoder and returns the result of `next_frame`.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Option<Frame>, FrameError> {
     let mut decoder = FrameDecoder::new(MAX_FRAME);
     decoder.push(Bytes::copy_from_slice(bytes));
     decoder.next_frame()
 }
 
-/// The one frame of a file.
+/// Decodes the single frame of a fixture file.
 pub(crate) fn frame(name: &str) -> Frame {
     let bytes = frame_bytes(name);
     let frame = decode(&bytes).unwrap().expect("a whole frame");

@@ -1,8 +1,10 @@
-//! Text out of strings that may be any bytes.
+//! Converts protocol strings, which may be arbitrary bytes, to text.
 //!
-//! To proto2 a string is bytes, and clients of C++ and Go send whatever their users call a thing. What is only passed on stays bytes. What names a
-//! thing here (a topic, a subscription, a producer) needs a text, for the log, for HTTP and for people: valid UTF-8 is its own text, and of other
-//! strings each byte that is no part of a character stands as U+FFFD with two hexadecimal digits, `caf�E9`. So different names stay different.
+//! In proto2 a string is just bytes, and the C++ and Go clients send whatever their users provide.
+//! Strings that are only forwarded stay bytes. Names of topics, subscriptions and producers need a
+//! text form for logs, HTTP and users. Valid UTF-8 is used unchanged. In other strings, each
+//! invalid byte becomes U+FFFD followed by two hexadecimal digits, as in `caf�E9`, so that
+//! different names stay different.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -15,10 +17,11 @@ use vela_proto::{Exact, Strings};
 use crate::encode::varint;
 use crate::wire::{LEN, Malformed, NESTING, Reader, key};
 
-/// Stands in front of the two digits of a byte.
+/// The character that precedes the two hexadecimal digits of an escaped byte.
 const MARK: char = char::REPLACEMENT_CHARACTER;
 
-/// The text of a string: itself if it is UTF-8, else up to five bytes for each of its own.
+/// Converts a protocol string to text. Valid UTF-8 is returned unchanged. Otherwise invalid bytes
+/// are escaped, which takes up to five bytes per input byte.
 #[must_use]
 pub fn text(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
@@ -32,7 +35,8 @@ fn escape(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len() + 16);
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
-            // A mark of the string's own is written as bytes too: else two strings could have one text.
+            // Escape a U+FFFD in the input too. Otherwise two different strings could produce the
+            // same text.
             if character == MARK {
                 put_hex(&mut out, MARK.encode_utf8(&mut [0; 4]).as_bytes());
             } else {
@@ -51,7 +55,8 @@ fn put_hex(out: &mut String, bytes: &[u8]) {
     }
 }
 
-/// The message with its strings as text, for `prost`. The caller has checked that it is one, and with it how deep it goes.
+/// Re-encodes a message with its strings converted to valid UTF-8, so that `prost` can decode it.
+/// The caller must have validated the message, which also bounds its nesting depth.
 #[cold]
 pub(crate) fn legible(message: &'static Message, bytes: &[u8]) -> Result<BytesMut, Malformed> {
     let mut out = BytesMut::with_capacity(bytes.len() + 64);
@@ -78,7 +83,8 @@ pub(crate) fn legible(message: &'static Message, bytes: &[u8]) -> Result<BytesMu
     }
 }
 
-/// The bodies of a command that belong to this type. The number of its field is that of the type.
+/// Returns all occurrences of a command's body of type `of`, which is the field whose number equals
+/// the type's value.
 pub(crate) fn bodies(command: &[u8], of: Type) -> Result<Vec<&[u8]>, Malformed> {
     let mut found = Vec::new();
     let mut reader = Reader::new(command);
@@ -92,7 +98,8 @@ pub(crate) fn bodies(command: &[u8], of: Type) -> Result<Vec<&[u8]>, Malformed> 
     Ok(found)
 }
 
-/// The strings of a message as they came. Where there are several parts of it, they count as one.
+/// Extracts the original bytes of a message's producer name, key and properties. Several `parts` of
+/// the message are merged.
 pub(crate) fn exact<'a, const NAME: u32, const KEY: u32, const PROPERTIES: u32>(
     parts: impl IntoIterator<Item = &'a [u8]>,
 ) -> Result<Exact<NAME, KEY, PROPERTIES>, Malformed> {
@@ -120,7 +127,7 @@ pub(crate) fn exact<'a, const NAME: u32, const KEY: u32, const PROPERTIES: u32>(
     Ok(Exact::Received(Box::new(strings)))
 }
 
-/// A `KeyValue`.
+/// Parses an encoded `KeyValue` into the raw bytes of its key and value.
 fn pair(bytes: &[u8]) -> Result<(Bytes, Bytes), Malformed> {
     let (mut name, mut value) = (Bytes::new(), Bytes::new());
     let mut reader = Reader::new(bytes);
@@ -155,7 +162,8 @@ mod tests {
             (b"caf\xe9", "caf\u{fffd}E9"),
             (b"\xff\x00\x01", "\u{fffd}FF\0\u{1}"),
             (b"\xe2\x82x", "\u{fffd}E2\u{fffd}82x"),
-            // What is text keeps a mark that it has; what is not has three bytes there.
+            // Valid UTF-8 keeps its U+FFFD unchanged. In an invalid string, a U+FFFD is escaped as
+            // its three bytes.
             ("\u{fffd}E9".as_bytes(), "\u{fffd}E9"),
             (
                 b"\xef\xbf\xbdE9\xff",
@@ -168,7 +176,7 @@ mod tests {
         }
     }
 
-    /// Bytes that are often close to text, marks and digits among them.
+    /// Generates byte strings that often resemble text, including U+FFFD and hexadecimal digits.
     fn string() -> impl Strategy<Value = Vec<u8>> {
         let part = prop_oneof![
             any::<u8>().prop_map(|byte| vec![byte]),

@@ -1,6 +1,7 @@
-//! The memory that metadata takes once it is decoded, found without decoding it.
+//! Estimates how much memory metadata would use when decoded, without decoding it.
 //!
-//! A property of 8 bytes becomes two strings in a list, so a small compressed batch can decode to hundreds of MiB.
+//! An 8-byte property decodes to two strings in a list, so a small compressed batch can expand to
+//! hundreds of MiB.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,20 +14,24 @@ use crate::batch::split_message;
 use crate::encode::varint;
 use crate::wire::{LEN, Malformed, NESTING, Reader};
 
-/// Bytes of a string or a nested message besides its content: its place in a growing list, and the allocator's header.
+/// Overhead in bytes of a decoded string or nested message: its slot in a growing list, and the
+/// allocator's header.
 const ITEM: usize = 64;
-/// Bytes of a number in a growing list.
+/// Bytes used by a decoded number in a repeated field.
 const NUMBER: usize = 8;
-/// Bytes for each byte of a string that has to be escaped: two copies of its [text](crate::text), and itself.
+/// Decoded bytes per input byte of a non-UTF-8 string: two copies of its escaped
+/// [text](crate::text), plus the original.
 const ESCAPED: usize = 11;
 
-/// About the bytes that an entry's metadata takes when decoded. Malformed metadata is never decoded, and takes none.
+/// Estimates the bytes that an entry's metadata uses when decoded. Returns 0 for malformed
+/// metadata, which is never decoded.
 #[must_use]
 pub fn of_metadata(metadata: &[u8]) -> usize {
     weigh(&tables::MESSAGE_METADATA, metadata).unwrap_or(0)
 }
 
-/// The same for the heaviest metadata among the first `count` messages of an uncompressed batch.
+/// Estimates the largest decoded metadata size among the first `count` messages of an uncompressed
+/// batch.
 #[must_use]
 pub fn of_heaviest_in_batch(mut batch: &[u8], count: i32) -> usize {
     let mut heaviest = 0;
@@ -40,8 +45,8 @@ pub fn of_heaviest_in_batch(mut batch: &[u8], count: i32) -> usize {
     heaviest
 }
 
-/// Decodes an entry's metadata for display. Each field keeps the values that fit into `most` bytes of memory. The flag
-/// says that some were left out.
+/// Decodes an entry's metadata for display. Each field keeps only the values that fit into `most`
+/// bytes of memory. The returned flag is set if any were omitted.
 ///
 /// # Errors
 /// As [`decode_metadata`](crate::decode_metadata).
@@ -83,7 +88,8 @@ pub(crate) fn abridge<'a>(
     }
 }
 
-/// The schemas of metadata are not recursive, which bounds the depth.
+/// Estimates a message's decoded size. The recursion is bounded, because the metadata schemas are
+/// not recursive.
 fn weigh(message: &Message, bytes: &[u8]) -> Result<usize, Malformed> {
     let (mut reader, mut sum) = (Reader::new(bytes), 0);
     while let Some(key) = reader.key()? {

@@ -1,11 +1,12 @@
-//! Reading protobuf's wire format in place.
+//! An in-place reader for the protobuf wire format.
 
 use thiserror::Error;
 
-/// Why a command or metadata cannot be read. The connection that sent such a command must be closed without an answer.
+/// The reason why a command or metadata cannot be decoded. A connection that sent a malformed
+/// command must be closed without a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Malformed {
-    /// A field ends behind the end of its message.
+    /// A field extends past the end of its message.
     #[error("a field is cut off at the end of its message")]
     Truncated,
     /// A varint of more than ten bytes or 64 bits.
@@ -17,25 +18,25 @@ pub enum Malformed {
     /// The wire type of a known field is not that of its schema.
     #[error("field {field} of {message} has the wrong wire type")]
     WireType {
-        /// Message of the schema.
+        /// The name of the protobuf message.
         message: &'static str,
-        /// Field of the schema.
+        /// The name of the field.
         field: &'static str,
     },
     /// A required field is absent.
     #[error("required field {field} of {message} is missing")]
     Missing {
-        /// Message of the schema.
+        /// The name of the protobuf message.
         message: &'static str,
-        /// Field of the schema.
+        /// The name of the missing field.
         field: &'static str,
     },
-    /// A required enum has a value that its schema does not know.
+    /// A required enum field has a value that the schema does not define.
     #[error("required field {field} of {message} has the unknown value {value}")]
     UnknownEnum {
-        /// Message of the schema.
+        /// The name of the protobuf message.
         message: &'static str,
-        /// Field of the schema.
+        /// The name of the enum field.
         field: &'static str,
         /// The value received.
         value: i32,
@@ -43,18 +44,18 @@ pub enum Malformed {
     /// More than 100 messages nested in each other.
     #[error("messages are nested more than 100 deep")]
     Nesting,
-    /// A group that does not end, or an end without a start.
+    /// A protobuf group is not terminated, or a group end has no matching start.
     #[error("a group does not end where it should")]
     Group,
-    /// `type` says one command and the field that must hold it is absent.
+    /// The body field for the command's `type` is absent.
     #[error("the command of type {0} lacks its body")]
     MissingBody(i32),
-    /// A command of another type than the reader is for.
+    /// The command's type differs from the type that the parser expects.
     #[error("the command has type {0}, not the type expected")]
     UnexpectedType(i32),
 }
 
-/// Nesting allowed below the outermost message, as in other implementations of protobuf.
+/// Maximum nesting depth below the outermost message, as in other protobuf implementations.
 pub(crate) const NESTING: u32 = 100;
 
 pub(crate) const VARINT: u32 = 0;
@@ -64,12 +65,13 @@ const START_GROUP: u32 = 3;
 const END_GROUP: u32 = 4;
 const FIXED32: u32 = 5;
 
-/// The key of a field as a number: what a match on the next field compares with.
+/// Returns a field's protobuf key (number and wire type) as a constant that can be used in `match`
+/// patterns.
 pub(crate) const fn key(number: u32, wire_type: u32) -> u32 {
     number << 3 | wire_type
 }
 
-/// What is left of a message.
+/// A cursor over the unread bytes of an encoded protobuf message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
@@ -81,7 +83,7 @@ impl<'a> Reader<'a> {
         Self { rest: message }
     }
 
-    /// What has not been read.
+    /// Returns the unread bytes.
     pub(crate) fn rest(&self) -> &'a [u8] {
         self.rest
     }
@@ -90,7 +92,7 @@ impl<'a> Reader<'a> {
         self.rest.is_empty()
     }
 
-    /// The next field's key, or `None` at the end of the message.
+    /// Reads the next field's key, or returns `None` at the end of the message.
     #[inline]
     pub(crate) fn key(&mut self) -> Result<Option<u32>, Malformed> {
         let key = match self.rest {
@@ -124,11 +126,11 @@ impl<'a> Reader<'a> {
 
     fn long_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0;
-        // A fixed count, so that the compiler unrolls it.
+        // A fixed iteration count lets the compiler unroll the loop.
         for at in 0..10 {
             let byte = *self.rest.get(at).ok_or(Malformed::Truncated)?;
             value |= u64::from(byte & 0x7f) << (7 * at);
-            // The tenth byte has room for one bit.
+            // The tenth byte of a 64-bit varint may hold only one bit.
             if byte < if at == 9 { 2 } else { 0x80 } {
                 return self.take(at + 1).map(|_| value);
             }
@@ -136,7 +138,7 @@ impl<'a> Reader<'a> {
         Err(Malformed::Varint)
     }
 
-    /// The value of a length-delimited field.
+    /// Reads the value of a length-delimited field.
     #[inline]
     pub(crate) fn bytes(&mut self) -> Result<&'a [u8], Malformed> {
         let len = usize::try_from(self.varint()?).map_err(|_| Malformed::Truncated)?;
@@ -157,7 +159,7 @@ impl<'a> Reader<'a> {
         self.take(8).map(|_| ())
     }
 
-    /// Passes over the value of a field the schema does not know.
+    /// Skips the value of the field whose `key` was just read.
     pub(crate) fn skip(&mut self, key: u32, nesting: u32) -> Result<(), Malformed> {
         let inner = nesting.checked_sub(1).ok_or(Malformed::Nesting)?;
         match key & 7 {

@@ -1,5 +1,6 @@
-//! What people write, read in one place for the broker, the client and the load generator: sizes and times with their units, and
-//! text files as editors, shells and spreadsheets of any system save them. It also sets how the three programs resolve host names.
+//! Parsers for user input, shared by the broker, the client and the load generator: sizes and times
+//! with units, and text files in the encodings that editors, shells and spreadsheets produce. The
+//! crate also configures how these three programs resolve host names.
 //!
 //! This crate is stable: a program that is written against a release works with later ones.
 

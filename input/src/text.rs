@@ -1,21 +1,22 @@
-//! Text files as they are saved: with a byte order mark, in UTF-16, with the line ends of any system.
+//! Reads text files with or without a byte order mark, in UTF-8 or UTF-16, and with any line
+//! endings.
 
 use std::io;
 use std::path::Path;
 
-/// How the characters of a text are written.
+/// The character encoding of a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Encoding {
-    /// UTF-8, or whatever else has bytes of its own.
+    /// UTF-8, or any other byte-oriented encoding.
     Utf8,
-    /// Two bytes a unit, the low one first: "Unicode" in the programs of Windows.
+    /// Little-endian UTF-16, which Windows programs call "Unicode".
     Utf16Le,
-    /// The high one first.
+    /// Big-endian UTF-16.
     Utf16Be,
 }
 
 impl Encoding {
-    /// What the byte order mark at the start says, and its length.
+    /// Detects a leading byte order mark, and returns its encoding and its length in bytes.
     #[must_use]
     pub fn marked(start: &[u8]) -> Option<(Self, usize)> {
         match start {
@@ -26,7 +27,8 @@ impl Encoding {
         }
     }
 
-    /// UTF-16 without a mark, as far as it can be told: every other byte of the start is 0, and no other.
+    /// Detects UTF-16 without a byte order mark by a heuristic: exactly every second byte of
+    /// `start` is 0.
     #[must_use]
     pub fn unmarked(start: &[u8]) -> Option<Self> {
         let zeros = |at: usize| {
@@ -42,7 +44,8 @@ impl Encoding {
         }
     }
 
-    /// The same text in UTF-8; `None` if it is not what this encoding allows. What is UTF-8 already is not looked at.
+    /// Converts `bytes` from this encoding to UTF-8, or returns `None` if they are invalid UTF-16.
+    /// UTF-8 input is returned without validation.
     #[must_use]
     pub fn to_utf8(self, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let unit = match self {
@@ -60,10 +63,11 @@ impl Encoding {
     }
 }
 
-/// The text that `bytes` are: UTF-8 or UTF-16, with or without a byte order mark. All line ends (LF, CR LF, CR) become LF.
+/// Decodes `bytes` as UTF-8 or UTF-16, with or without a byte order mark. All line endings (LF, CR
+/// LF, CR) become LF.
 ///
 /// # Errors
-/// A text for a person that names the cause if they are no such text.
+/// A user-facing message with the cause, if the bytes are not valid text.
 pub fn text(bytes: Vec<u8>) -> Result<String, String> {
     if bytes.starts_with(&[0xFF, 0xFE, 0, 0]) || bytes.starts_with(&[0, 0, 0xFE, 0xFF]) {
         return Err("it is UTF-32: save it as UTF-8".to_owned());
@@ -96,10 +100,11 @@ pub fn text(bytes: Vec<u8>) -> Result<String, String> {
     }
 }
 
-/// Reads a file of text as [`text`] does.
+/// Reads a text file and decodes it with [`text`].
 ///
 /// # Errors
-/// If it cannot be read, or is no text: the error says why, but not which file.
+/// If the file cannot be read or is not valid text. The error gives the cause but not the file
+/// name.
 pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
     text(std::fs::read(path)?).map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))
 }

@@ -1,27 +1,27 @@
-//! Sizes and times with units.
+//! Parsers for sizes and times with units.
 //!
-//! K, M, G and T are powers of 1024 whatever follows them (`M`, `MB`, `MiB`), as for the JVM, containers and Pulsar's own tools and
-//! settings.
+//! K, M, G and T are powers of 1024 in every spelling (`M`, `MB`, `MiB`), as in the JVM, in
+//! containers and in Pulsar's tools and settings.
 
 use parse_size::Config;
 use std::time::Duration;
 
-/// How a size can be written, for help texts and errors.
+/// Examples of sizes, for help texts and error messages.
 pub const SIZES: &str = "such as 64K, 512M or 1GiB";
-/// How a time can be written, for help texts and errors.
+/// Examples of times, for help texts and error messages.
 pub const TIMES: &str = "such as 500ms, 30s or 5min";
 
-/// What a number counts when it stands alone.
+/// The unit of a plain number that has no unit suffix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unit {
-    /// So many bytes.
+    /// A size unit of this many bytes.
     Size(u64),
-    /// So long.
+    /// A time unit of this duration.
     Time(Duration),
 }
 
 impl Unit {
-    /// The unit of this name, in the plural, if it is one of size or time.
+    /// Returns the size or time unit with the given plural name, such as `bytes` or `seconds`.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         Some(match name {
@@ -36,7 +36,7 @@ impl Unit {
         })
     }
 
-    /// Values as a person writes them, the usual ones first.
+    /// Returns example values with unit suffixes, the most common first.
     #[must_use]
     pub fn examples(self) -> &'static [&'static str] {
         match self {
@@ -45,11 +45,12 @@ impl Unit {
         }
     }
 
-    /// How many of this unit `text` is, which names a unit of its own (a rate may end with `/s`). `None` if it does not, or if that
-    /// is no whole number of them.
+    /// Converts `text`, which has its own unit suffix, to a number of this unit. A rate may end
+    /// with `/s`. Returns `None` if `text` has no valid suffix, or the result is not a whole
+    /// number.
     #[must_use]
     pub fn count(self, text: &str) -> Option<u64> {
-        // Without a unit it is a plain number, which is for the caller to judge.
+        // The caller handles plain numbers without a unit.
         if !text.ends_with(char::is_alphabetic) {
             return None;
         }
@@ -67,10 +68,10 @@ impl Unit {
     }
 }
 
-/// A size in bytes: a plain number, or one with a unit.
+/// Parses a size in bytes: a plain number, or a number with a unit.
 ///
 /// # Errors
-/// A text for a person if it is none, or more than fits `T`.
+/// A user-facing message, if `text` is not a size or does not fit `T`.
 pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     let parsed = Config::new().with_binary().parse_size(text.trim());
     let size = parsed.map_err(|error| match error {
@@ -80,10 +81,10 @@ pub fn bytes<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     T::try_from(size).map_err(|_| "too large".to_owned())
 }
 
-/// A size as [`bytes`] reads it, from `low` to `high` bytes.
+/// Parses a size like [`bytes`], and checks that it is between `low` and `high` bytes, inclusive.
 ///
 /// # Errors
-/// A text for a person if it is none, or not within these.
+/// A user-facing message, if `text` is not a size or is out of range.
 pub fn bytes_within(text: &str, low: u32, high: u32) -> Result<u32, String> {
     match bytes(text)? {
         size if (u64::from(low)..=u64::from(high)).contains(&size) => {
@@ -93,10 +94,10 @@ pub fn bytes_within(text: &str, low: u32, high: u32) -> Result<u32, String> {
     }
 }
 
-/// A time with its unit.
+/// Parses a time with a unit.
 ///
 /// # Errors
-/// A text for a person if it is none.
+/// A user-facing message, if `text` is not a valid time.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     let mut units = text.split(|c: char| !c.is_alphabetic());
@@ -106,10 +107,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     humantime::parse_duration(text).map_err(|error| format!("{error}; write a time {TIMES}"))
 }
 
-/// A number of seconds, or a time with its unit, as seconds.
+/// Parses a plain number of seconds or a time with a unit, and returns seconds.
 ///
 /// # Errors
-/// A text for a person if it is neither, or not between 0 and 1,000,000 seconds.
+/// A user-facing message, if `text` is invalid or not between 0 and 1,000,000 seconds.
 pub fn seconds(text: &str) -> Result<f64, String> {
     let seconds = match text.trim().parse::<f64>() {
         Ok(seconds) => Some(seconds),
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(unit("seconds").count("2min"), Some(120));
         assert_eq!(unit("seconds").count("500ms"), None);
         assert_eq!(unit("microseconds").count("1ms"), Some(1000));
-        // What has no unit is not for it to say.
+        // `count` returns `None` for values without a unit suffix.
         assert_eq!(unit("seconds").count("30"), None);
         assert_eq!(unit("MiB").count("auto"), None);
         assert_eq!(Unit::named("messages"), None);

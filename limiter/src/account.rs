@@ -1,7 +1,8 @@
-//! The one account of a broker's memory: what is in use, by kind and by owner, and who may have more.
+//! The broker-wide memory account. It tracks the memory in use by kind and by owner, and decides
+//! which requests for more are admitted.
 //!
-//! The counters order nothing, so all accesses are relaxed. Two threads may both be admitted to the last bytes: the
-//! headroom below the limit covers that.
+//! The counters do not synchronize other data, so all accesses are relaxed. Two threads may both be
+//! admitted to the last free bytes, which the headroom below the limit covers.
 
 mod charge;
 mod kind;
@@ -21,23 +22,23 @@ pub use self::owner::Owner;
 pub use self::promise::Promise;
 use crate::shares::is_small;
 
-/// The smallest machine that a broker is made for, in bytes.
+/// The memory size of the smallest supported machine, in bytes.
 const SMALLEST_MACHINE: u64 = 128 << 20;
 
-/// How short memory is.
+/// The level of memory pressure.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Level {
-    /// Nothing has to give way.
+    /// There is no memory pressure.
     #[default]
     Roomy,
-    /// Caches and idle state are given up.
+    /// Caches and idle state are evicted.
     Tight,
-    /// Only owners that hold little get more.
+    /// Only owners that hold little memory are granted more.
     Full,
 }
 
 impl Level {
-    /// The level's name in reports.
+    /// Returns the level's name in reports.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -48,7 +49,8 @@ impl Level {
     }
 }
 
-/// A refusal for lack of memory. Its text is meant for the client.
+/// The error for a request that was rejected for lack of memory. Its message is meant for the
+/// client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutOfMemory {
     kind: Kind,
@@ -71,7 +73,8 @@ impl fmt::Display for OutOfMemory {
 
 impl std::error::Error for OutOfMemory {}
 
-/// Never negative outside: a charge and its end on another thread may be seen in either order.
+/// A signed byte counter that reads as at least 0. A charge and its release on another thread may
+/// be observed in either order.
 #[derive(Default)]
 struct Counter(AtomicI64);
 
@@ -99,7 +102,7 @@ struct Counters {
     buffer_budget: Counter,
     /// The sum of `kinds`.
     used: Counter,
-    /// The sum of the kinds that are stored.
+    /// The sum of the kinds that are persisted, and that a checkpoint therefore copies.
     stored: Counter,
     promised: Counter,
     output: Counter,
@@ -108,7 +111,8 @@ struct Counters {
     owners: Holdings,
 }
 
-/// A handle to the account. All sizes are bytes. The default is a new account without a limit.
+/// A handle to the broker-wide memory account. All sizes are in bytes. The default is a new account
+/// without a limit.
 #[derive(Clone, Default)]
 pub struct Account(Arc<Counters>);
 
@@ -119,7 +123,7 @@ impl fmt::Debug for Account {
 }
 
 impl Account {
-    /// An empty account with a limit; 0 = none.
+    /// Creates an empty account with the given limit; 0 means no limit.
     #[must_use]
     pub fn new(limit: u64) -> Self {
         let account = Self::default();
@@ -127,17 +131,19 @@ impl Account {
         account
     }
 
-    /// Changes the limit; 0 = none.
+    /// Changes the memory limit; 0 means no limit.
     pub fn set_limit(&self, bytes: u64) {
         self.0.limit.set(bytes);
     }
 
-    /// Notes the configured budget of buffers, from which the [working size](Self::working_size) follows; 0 = none.
+    /// Sets the configured buffer memory budget, from which the [working size](Self::working_size)
+    /// is derived; 0 means no budget.
     pub fn set_buffer_budget(&self, bytes: u64) {
         self.0.buffer_budget.set(bytes);
     }
 
-    /// The limit, or `u64::MAX`. Refusals follow from this alone.
+    /// Returns the memory limit, or `u64::MAX` if there is none. Rejections depend only on this
+    /// limit, not on the working size.
     #[must_use]
     pub fn limit(&self) -> u64 {
         match self.0.limit.get() {
@@ -146,8 +152,8 @@ impl Account {
         }
     }
 
-    /// The size that the broker tries to stay within by evicting and slowing: twice the budget of buffers, at least
-    /// 128 MiB, and at most the limit.
+    /// Returns the working size, which the broker tries to stay within by evicting and throttling.
+    /// It is twice the buffer memory budget, at least 128 MiB, and at most the limit.
     #[must_use]
     pub fn working_size(&self) -> u64 {
         match self.0.buffer_budget.get() {
@@ -156,71 +162,73 @@ impl Account {
         }
     }
 
-    /// The size of a pool that takes one part in `parts` of the working size, but no more than `at_most`.
+    /// Returns the size for a pool that gets `1 / parts` of the working size, capped at `at_most`.
     #[must_use]
     pub fn part(&self, parts: u64, at_most: u64) -> u64 {
         (self.working_size() / parts.max(1)).min(at_most)
     }
 
-    /// What all kinds hold.
+    /// Returns the total bytes charged for all kinds.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.0.used.get()
     }
 
-    /// Bytes in use, plus those that a [`Promise`] reserves for later growth.
+    /// Returns the bytes in use, plus the bytes that a [`Promise`] reserves for later growth.
     #[must_use]
     pub fn committed(&self) -> u64 {
         self.used() + self.0.promised.get()
     }
 
-    /// Bytes in use, bytes reserved for later growth, and room for a checkpoint's copy of all stored state.
-    /// Admission and the memory [`Level`] depend on this sum.
+    /// Returns the sum of the bytes in use, the bytes reserved for later growth, and the space for
+    /// a checkpoint's copy of all persisted state. Admission and the memory [`Level`] depend on
+    /// this sum.
     #[must_use]
     pub fn needed(&self) -> u64 {
         let copied = self.held(Kind::Checkpoints);
         self.committed() + self.0.stored.get().saturating_sub(copied)
     }
 
-    /// What is charged for `kind`.
+    /// Returns the bytes charged for `kind`.
     #[must_use]
     pub fn held(&self, kind: Kind) -> u64 {
         self.0.kinds.get(kind as usize).map_or(0, Counter::get)
     }
 
-    /// What is charged to `owner`, or in rare cases more.
+    /// Returns the bytes charged to `owner`. Hash collisions can occasionally inflate the result.
     #[must_use]
     pub fn held_by(&self, owner: Owner) -> u64 {
         let counters = self.0.owners.counters(owner);
         counters.map(Counter::get).min().unwrap_or(0)
     }
 
-    /// How often more of `kind` was refused.
+    /// Returns the number of rejected requests for memory of `kind`.
     #[must_use]
     pub fn refusals(&self, kind: Kind) -> u64 {
         self.0.refusals.get(kind as usize).map_or(0, Counter::get)
     }
 
-    /// The distance of the full mark from the limit: a quarter of a small machine, about a sixteenth of a large one.
+    /// Returns the headroom, the distance between the full mark and the limit. It is a quarter of a
+    /// small limit, and about a sixteenth of a large one.
     #[must_use]
     pub fn headroom(&self) -> u64 {
         let limit = self.limit();
         (limit / 4).min(SMALLEST_MACHINE / 4 + limit / 16)
     }
 
-    /// The [need](Self::needed) from which the account is full.
+    /// Returns the [needed](Self::needed) bytes at which the level becomes `Full`.
     #[must_use]
     pub fn full_mark(&self) -> u64 {
         self.limit() - self.headroom()
     }
 
-    /// The need from which the account is tight, whatever the working size.
+    /// Returns the needed bytes at which the level becomes `Tight`, regardless of the working size.
     #[must_use]
     pub fn tight_mark(&self) -> u64 {
         self.full_mark().saturating_sub(self.headroom() / 4)
     }
 
-    /// How short memory is.
+    /// Returns the current level of memory pressure.
     #[must_use]
     pub fn level(&self) -> Level {
         if self.needed() >= self.full_mark() {
@@ -232,7 +240,7 @@ impl Account {
         }
     }
 
-    /// What has to be given up for the account to be roomy.
+    /// Returns the number of bytes that must be freed to end the memory pressure.
     #[must_use]
     pub fn excess(&self) -> u64 {
         let buffers = self.held(Kind::Buffers) + self.held(Kind::Kernel);
@@ -241,8 +249,9 @@ impl Account {
         of_state.max(self.needed().saturating_sub(self.tight_mark()))
     }
 
-    /// What is left for buffers of `configured`, which is their budget or a part of it. Buffers give way to other
-    /// state, down to an eighth of the budget or a quarter of the headroom, whichever is less.
+    /// Scales `configured`, the buffer memory budget or a part of it, to the memory that other
+    /// state leaves. The budget shrinks to no less than an eighth of its size or a quarter of the
+    /// headroom, whichever is smaller.
     #[must_use]
     pub fn left_for_buffers(&self, configured: u64) -> u64 {
         let budget = self.0.buffer_budget.get();
@@ -251,17 +260,18 @@ impl Account {
         if room >= budget {
             return configured;
         }
-        // In steps, because each change wakes all cores.
+        // Round to coarse steps, because each change wakes all cores.
         let step = (budget / 8).min(self.headroom() / 4).max(1);
         let room = (room / step).max(1) * step;
         let left = u128::from(configured) * u128::from(room) / u128::from(budget);
         u64::try_from(left).unwrap_or(configured)
     }
 
-    /// Whether `owner` may have `bytes` more of `kind`.
+    /// Returns whether `owner` may be granted `bytes` more of `kind`.
     ///
-    /// Up to the full mark anybody may. The first half of the headroom is for owners that hold little, and a further
-    /// quarter for what they need in order to free memory.
+    /// Up to the full mark, every request is granted. The first half of the headroom is reserved
+    /// for owners that hold little memory, and a further quarter for what these owners need in
+    /// order to free memory.
     #[must_use]
     pub fn has_room(&self, kind: Kind, owner: Owner, bytes: u64) -> bool {
         let bytes = bytes.saturating_mul(1 + u64::from(kind.is_stored()));
@@ -277,10 +287,10 @@ impl Account {
         needed < ceiling && is_small(self.held_by(owner), bytes, ceiling - needed)
     }
 
-    /// Decides on a request for more memory, and charges nothing.
+    /// Checks whether a request for more memory is admitted, without charging it.
     ///
     /// # Errors
-    /// If the account [has no room](Self::has_room). The refusal is counted.
+    /// If the account [has no room](Self::has_room). The rejection is counted.
     pub fn admit(&self, kind: Kind, owner: Owner, bytes: u64) -> Result<(), OutOfMemory> {
         if self.has_room(kind, owner, bytes) {
             return Ok(());
@@ -298,13 +308,13 @@ impl Account {
     /// Charges `bytes` if they are admitted.
     ///
     /// # Errors
-    /// Those of [`admit`](Self::admit).
+    /// As [`admit`](Self::admit).
     pub fn reserve(&self, kind: Kind, owner: Owner, bytes: u64) -> Result<Charge, OutOfMemory> {
         self.admit(kind, owner, bytes)?;
         Ok(self.charge(kind, owner, bytes))
     }
 
-    /// Charges `bytes`, whatever the level.
+    /// Charges `bytes` unconditionally, regardless of memory pressure.
     #[must_use]
     pub fn charge(&self, kind: Kind, owner: Owner, bytes: u64) -> Charge {
         let mut charge = Charge::empty(Some(self.clone()), kind, owner);
@@ -312,18 +322,19 @@ impl Account {
         charge
     }
 
-    /// Charges `bytes` until they are [removed](Self::remove), for things that are too small to carry a [`Charge`].
+    /// Charges `bytes` until they are [removed](Self::remove). This is for objects that are too
+    /// small to hold a [`Charge`].
     pub fn add(&self, kind: Kind, owner: Owner, bytes: u64) {
         self.change(kind, owner, signed(bytes));
     }
 
-    /// Takes back what was [added](Self::add).
+    /// Releases bytes that were charged with [`add`](Self::add).
     pub fn remove(&self, kind: Kind, owner: Owner, bytes: u64) {
         self.change(kind, owner, -signed(bytes));
     }
 
-    /// Replaces one thread's part in the sum of unsent deliveries, and returns that sum. It is no charge: [`Kind::Buffers`] has
-    /// those bytes.
+    /// Replaces one thread's contribution to the total bytes of unsent deliveries, and returns the
+    /// new total. This is not a charge, because [`Kind::Buffers`] already covers these bytes.
     pub fn replace_output(&self, before: u64, now: u64) -> u64 {
         if before != now {
             self.0.output.add(signed(now) - signed(before));
@@ -331,7 +342,7 @@ impl Account {
         self.0.output.get()
     }
 
-    /// Sets what the process has beyond all charges. Only one thread may call this.
+    /// Sets the measured process memory that no charge accounts for. Only one thread may call this.
     pub fn set_other(&self, bytes: u64) {
         let change = signed(bytes) - signed(self.held(Kind::Other));
         self.change(Kind::Other, Owner::BROKER, change);

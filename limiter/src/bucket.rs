@@ -1,10 +1,12 @@
-//! Token buckets with debt. Consuming always succeeds: what was already read is charged in full, and the debt
-//! delays later reads. A debt has no cap: whatever were forgiven of it would be let through above the rate. What must not last as long as a
-//! debt may, such as the patience with a peer that a rate keeps from being heard, has a bound of its own where it is granted.
+//! Token buckets that can go into debt. Consuming always succeeds: data that was already read is
+//! charged in full, and the debt delays later reads. The debt has no cap, because any forgiven
+//! amount would exceed the rate. Anything that must not last as long as a debt can, such as the
+//! grace period of a peer that is silent because it is throttled, has its own bound elsewhere.
 //!
-//! A bucket of rate r holds at most r tokens, one second's worth. So it is kept as one moment, the time at which
-//! the balance is zero: a balance is the time since then times r, capped at one second. Time needs no refill, so
-//! nothing is rounded on the way and nothing drifts; a change of the rate needs no conversion.
+//! A bucket with rate r holds at most r tokens, one second's worth. It is stored as a single
+//! timestamp, the time at which its balance is zero. The balance is the time since then, capped at
+//! one second, multiplied by r. So no refill step is needed, nothing is rounded or drifts, and a
+//! change of the rate needs no conversion.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -13,15 +15,16 @@ use crate::shared::SharedRate;
 
 /// Nanoseconds in a second.
 pub const SECOND: u64 = 1_000_000_000;
-/// Tokens appear at most this often (nanoseconds), so that waiters are released in groups and not one timer each.
-/// Where a single token takes longer than this it appears on time: a bucket for one token would overflow meanwhile.
+/// The interval in nanoseconds at which tokens are added, so that waiters are released in groups
+/// instead of each needing a timer. If a single token takes longer than this, it is added at its
+/// exact time, because a one-token bucket would otherwise overflow.
 pub const STEP: u64 = 16_000_000;
 
-/// Parts of a nanosecond in which buckets calculate.
+/// Number of ticks, the buckets' internal time unit, per nanosecond.
 const TICKS_PER_NANO: u64 = 16;
 const TICKS_PER_SECOND: i64 = (SECOND * TICKS_PER_NANO) as i64;
 
-/// How often tokens appear (nanoseconds).
+/// Returns the interval in nanoseconds at which tokens are added at `rate`.
 fn step(rate: u64) -> u64 {
     if rate.saturating_mul(STEP) >= SECOND {
         STEP
@@ -30,18 +33,20 @@ fn step(rate: u64) -> u64 {
     }
 }
 
-/// A moment on the virtual clock in ticks, rounded down to a step. 2^59 ns are 18 years; later is never.
+/// Converts `now` from nanoseconds to ticks, rounded down to the refill interval. Times beyond 2^59
+/// ns (18 years) saturate.
 pub(crate) fn ticks(rate: u64, now: u64) -> i64 {
     let nanos = now - now % step(rate);
     i64::try_from(nanos.saturating_mul(TICKS_PER_NANO)).unwrap_or(i64::MAX)
 }
 
-/// The moment of a zero balance of a bucket that is full at `now` (ticks).
+/// Returns the zero-balance time of a bucket that is full at `now`. Both are in ticks.
 pub(crate) fn full(now: i64) -> i64 {
     now.saturating_sub(TICKS_PER_SECOND)
 }
 
-/// What `tokens` cost at `rate`: whole ticks, and the rest of the division.
+/// Converts `tokens` to the time that they take to accumulate at `rate`. Returns whole ticks and
+/// the remainder of the division.
 pub(crate) fn cost(rate: u64, tokens: u64, carried: u64) -> (i64, u64) {
     let rate = u128::from(rate.max(1));
     let sum =
@@ -50,7 +55,7 @@ pub(crate) fn cost(rate: u64, tokens: u64, carried: u64) -> (i64, u64) {
     (ticks, u64::try_from(sum % rate).unwrap_or(0))
 }
 
-/// Whole tokens at `now`, if the balance is zero at `zero`.
+/// Returns the balance in whole tokens at `now` of a bucket whose balance is zero at `zero`.
 pub(crate) fn balance(rate: u64, zero: i64, now: i64) -> i64 {
     let time = i128::from(now) - i128::from(zero);
     let tokens = (time * i128::from(rate)).div_euclid(i128::from(TICKS_PER_SECOND));
@@ -58,7 +63,8 @@ pub(crate) fn balance(rate: u64, zero: i64, now: i64) -> i64 {
     i64::try_from(tokens.min(capacity)).unwrap_or(if tokens < 0 { i64::MIN } else { i64::MAX })
 }
 
-/// Ticks in which an empty bucket fills so far that waiters are released: max(1, 1 % of the capacity) tokens.
+/// Returns the ticks that an empty bucket needs to reach the balance at which waiters are released:
+/// max(1, 1 % of the capacity) tokens.
 pub(crate) fn release_mark(rate: u64) -> i64 {
     let rate = rate.max(1);
     let target = u128::from((rate / 100).max(1));
@@ -66,31 +72,33 @@ pub(crate) fn release_mark(rate: u64) -> i64 {
     i64::try_from(ticks).unwrap_or(i64::MAX)
 }
 
-/// Nanoseconds from `now` (nanoseconds) until waiters may be released; 0: they may be now.
+/// Returns the nanoseconds from `now` (in nanoseconds) until waiters may be released, or 0 if they
+/// may be released now.
 pub(crate) fn wait(rate: u64, zero: i64, now: u64) -> u64 {
     let at = zero.saturating_add(release_mark(rate));
     if at <= ticks(rate, now) {
         return 0;
     }
-    // The first step that is not before `at`, which is after the start of the clock.
+    // Round `at`, which is positive here, up to the next refill step.
     let (at, step) = (at.unsigned_abs(), step(rate));
     let moment = at.div_ceil(step * TICKS_PER_NANO).saturating_mul(step);
     moment.saturating_sub(now)
 }
 
-/// A token bucket of one owner. Its clock is the caller's, in nanoseconds since a fixed moment, and must not
-/// run backwards for the bucket to be exact.
+/// A token bucket with a single owner. The caller supplies the time in nanoseconds since a fixed
+/// origin. The bucket is exact only if that time is monotonic.
 #[derive(Clone, Debug)]
 pub struct TokenBucket {
     rate: NonZeroU64,
-    /// When the balance is zero, in ticks; in the future: debt.
+    /// The time in ticks at which the balance is zero. A time in the future means debt.
     zero: i64,
-    /// The rest of the last division, in tokens-ticks per second: what keeps even odd rates exact.
+    /// The remainder of the last division by the rate, which is carried over so that every rate
+    /// stays exact.
     rest: u64,
 }
 
 impl TokenBucket {
-    /// A full bucket of `rate` tokens per second, which is also its capacity.
+    /// Creates a full bucket that gains `rate` tokens per second. `rate` is also its capacity.
     #[must_use]
     pub fn new(rate: NonZeroU64, now: u64) -> Self {
         Self {
@@ -100,13 +108,14 @@ impl TokenBucket {
         }
     }
 
-    /// Tokens per second.
+    /// Returns the rate in tokens per second.
     #[must_use]
     pub fn rate(&self) -> u64 {
         self.rate.get()
     }
 
-    /// Takes `tokens`, whatever is there. True: the balance is zero or less, so whoever consumed has to wait.
+    /// Consumes `tokens`, going into debt if necessary. Returns `true` if the balance is now zero
+    /// or less, so that the caller must wait.
     pub fn consume(&mut self, now: u64, tokens: u64) -> bool {
         let now = ticks(self.rate(), now);
         if self.zero < full(now) {
@@ -118,20 +127,21 @@ impl TokenBucket {
         balance(self.rate(), self.zero, now) <= 0
     }
 
-    /// Whole tokens at `now`; negative: debt.
+    /// Returns the balance in whole tokens at `now`. A negative balance is debt.
     #[must_use]
     pub fn balance(&self, now: u64) -> i64 {
         balance(self.rate(), self.zero, ticks(self.rate(), now))
     }
 
-    /// Nanoseconds until the balance is max(1, 1 % of the capacity); 0: it is.
+    /// Returns the nanoseconds until the balance reaches max(1, 1 % of the capacity), or 0 if it
+    /// already has.
     #[must_use]
     pub fn wait(&self, now: u64) -> u64 {
         wait(self.rate(), self.zero, now)
     }
 
-    /// Changes the rate. A higher one forgives the debt, so that waiters are free at once; a lower one keeps the
-    /// *time* that the debt still takes.
+    /// Changes the rate. Raising it forgives the debt, so that waiters are released immediately.
+    /// Lowering it keeps the *time* needed to repay the debt unchanged.
     pub fn set_rate(&mut self, now: u64, rate: NonZeroU64) {
         if rate > self.rate {
             self.zero = self
@@ -145,15 +155,17 @@ impl TokenBucket {
     }
 }
 
-/// A limit in two dimensions, messages and bytes, that publishes are charged to.
+/// A publish rate limit in two dimensions, messages and bytes.
 pub trait Pace {
-    /// Charges a publish in full. True: a dimension is at zero or less, so the publisher has to wait.
+    /// Charges a publish in full. Returns `true` if either balance is now zero or less, so that the
+    /// publisher must wait.
     fn consume(&mut self, now: u64, messages: u64, bytes: u64) -> bool;
-    /// Nanoseconds until publishers may be released: of two dimensions the longer wait. 0: now.
+    /// Returns the nanoseconds until publishers may be released, which is the longer wait of the
+    /// two dimensions, or 0 for now.
     fn wait(&self, now: u64) -> u64;
 }
 
-/// The publish rate of one owner: a topic, or a resource group on one core.
+/// The publish rate limit of one topic, or of one resource group on one core.
 #[derive(Clone, Debug, Default)]
 pub struct PublishRate {
     /// Messages per second, if limited.
@@ -163,7 +175,7 @@ pub struct PublishRate {
 }
 
 impl PublishRate {
-    /// Limits per second; 0: none.
+    /// Creates a rate limit in messages and bytes per second; 0 means no limit.
     #[must_use]
     pub fn new(now: u64, messages: u64, bytes: u64) -> Self {
         let mut rate = Self::default();
@@ -171,7 +183,8 @@ impl PublishRate {
         rate
     }
 
-    /// Changes the limits (per second; 0: none). See [`TokenBucket::set_rate`]; a new limit starts full.
+    /// Changes the limits per second; 0 means no limit. A newly added limit starts with a full
+    /// bucket. See [`TokenBucket::set_rate`].
     pub fn set(&mut self, now: u64, messages: u64, bytes: u64) {
         let set =
             |bucket: &mut Option<TokenBucket>, rate: u64| match (NonZeroU64::new(rate), bucket) {
@@ -182,7 +195,7 @@ impl PublishRate {
         set(&mut self.bytes, bytes);
     }
 
-    /// Whether anything is limited.
+    /// Returns whether messages or bytes are limited.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         self.messages.is_some() || self.bytes.is_some()
@@ -196,7 +209,7 @@ impl Pace for PublishRate {
                 .as_mut()
                 .is_some_and(|bucket| bucket.consume(now, tokens))
         };
-        // Messages and bytes are charged, whatever the first says.
+        // Charge both buckets, even if the first is already exhausted.
         let by_messages = consume(&mut self.messages, messages);
         let by_bytes = consume(&mut self.bytes, bytes);
         by_messages || by_bytes

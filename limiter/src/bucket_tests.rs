@@ -20,7 +20,7 @@ fn starts_full_and_goes_into_debt() {
     assert!(bucket.consume(0, 1), "a balance of zero throttles");
     assert!(bucket.consume(0, 40));
     assert_eq!(bucket.balance(0), -40);
-    // 41 tokens at 10/s.
+    // Repaying the debt and gaining one token takes 41 tokens at 10 per second.
     assert_eq!(bucket.wait(0), 4_100_000_000);
     assert_eq!(bucket.balance(4_099_999_999), 0);
     assert_eq!(bucket.balance(4_100_000_000), 1);
@@ -45,7 +45,8 @@ fn tokens_appear_in_steps_of_16_ms() {
     assert_eq!(bucket.balance(2 * STEP - 1), 16);
 }
 
-/// Saturated for hours, in frames of every shape: what comes through is the rate, to 0.1 %.
+/// With a saturated sender and various frame sizes, the throughput over hours matches the rate
+/// within 0.1 %.
 #[test]
 fn hours_do_not_drift() {
     for (per_second, frame) in [
@@ -69,7 +70,7 @@ fn hours_do_not_drift() {
             }
         }
         let expected = (per_second * (now / SECOND)) as f64;
-        // The first second's burst and the last frame's debt are no drift.
+        // Allow for the first second's burst and the last frame's debt, which are not drift.
         let slack = (per_second + frame + per_second / 50) as f64;
         let error = (sent as f64 - expected).abs();
         assert!(
@@ -83,7 +84,8 @@ fn hours_do_not_drift() {
     }
 }
 
-/// Tokens that cost a third of a nanosecond each: what a division leaves over is carried to the next.
+/// Each token costs a third of a nanosecond, so the remainder of each division must be carried to
+/// the next.
 #[test]
 fn fractions_of_a_tick_are_carried() {
     let mut bucket = bucket(3_000_000_000);
@@ -125,7 +127,8 @@ fn the_longer_wait_wins() {
     assert!(!pace.is_limited() && pace.wait(0) == 0 && !pace.consume(0, 1_000, 1_000));
 }
 
-/// Behaviour known of Pulsar: 10 msg/s and 100 B/s, one publish of (11, 110), then a higher rate.
+/// Matches Pulsar's behavior: with limits of 10 msg/s and 100 B/s, a publish of 11 messages and 110
+/// bytes throttles, and raising both limits releases the producer.
 #[test]
 fn raising_both_limits_releases() {
     let mut pace = PublishRate::new(0, 10, 100);
@@ -150,14 +153,15 @@ fn hostile_numbers_end_in_debt_and_not_in_overflow() {
 }
 
 proptest! {
-    /// Against exact fractions: balance = min(capacity, balance + time * rate) - tokens, floored when read.
+    /// Compares the bucket with exact arithmetic: balance = min(capacity, balance + time * rate) -
+    /// tokens, rounded down when read.
     #[test]
     fn agrees_with_exact_refill(
         per_second in 1..2_000_000_u64,
         steps in prop::collection::vec((0..2_000_000_000_u64, 0..3_000_000_u64), 1..60),
     ) {
         let mut bucket = bucket(per_second);
-        // In billionths of a token.
+        // The exact balance is kept in billionths of a token.
         let (mut exact, mut last, mut now) = (i128::from(per_second) * 1_000_000_000, 0, 0);
         for (elapsed, tokens) in steps {
             now += elapsed;
@@ -168,7 +172,7 @@ proptest! {
             exact -= i128::from(tokens) * 1_000_000_000;
             let throttled = bucket.consume(now, tokens);
             let expected = exact.div_euclid(1_000_000_000);
-            // Less than a tick of time is rounded: never more than a token.
+            // Rounding affects less than one tick of time, so the error is at most one token.
             let difference = i128::from(bucket.balance(now)) - expected;
             prop_assert!((0..=1).contains(&difference), "{} instead of {expected}", bucket.balance(now));
             prop_assert_eq!(throttled, bucket.balance(now) <= 0);

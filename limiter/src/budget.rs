@@ -1,16 +1,17 @@
-//! Admission of incomplete frames to a limited amount of memory, and the test for a connection that exceeds its fair share.
+//! Admission control for the memory of partially received frames, and the check whether a
+//! connection exceeds its fair share.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::Owner;
 
-/// The answer to a request for memory.
+/// The result of a request for memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Admission {
     /// The bytes are reserved.
     Granted,
-    /// The owner waits; [`Budget::next_granted`] names it when its turn has come.
+    /// The request is queued. [`Budget::next_granted`] returns its owner once it is granted.
     Waits,
 }
 
@@ -18,16 +19,18 @@ pub enum Admission {
 struct Account {
     granted: u64,
     wanted: u64,
-    /// It holds or waits for only the first part of a frame.
+    /// Whether the owner holds, or waits for, memory for only the first part of a frame.
     is_partial: bool,
 }
 
-/// Waiting owners with their tenants. The tenants take turns, and the requests of one tenant keep their order.
+/// A queue of waiting owners with their tenants. It is round-robin between tenants and FIFO within
+/// a tenant.
 #[derive(Debug)]
 struct Queue<O>(VecDeque<(O, Owner)>);
 
 impl<O: Copy + Ord> Queue<O> {
-    /// A tenant's n-th request goes before the first request that is later than the n-th of its own tenant.
+    /// Queues an owner fairly. A tenant's n-th request goes before the first request that comes
+    /// after the n-th of its own tenant.
     fn insert(&mut self, owner: O, tenant: Owner) {
         let own = self.count(tenant);
         let mut seen = BTreeMap::<Owner, usize>::new();
@@ -54,34 +57,40 @@ impl<O: Copy + Ord> Queue<O> {
     }
 }
 
-/// A byte limit shared by owners (connections of one core), each of which reserves the whole frame it announced.
+/// A byte limit shared by several owners (the connections of one core), each of which reserves
+/// memory for the frame that it announced.
 ///
-/// * The requests of a tenant are served in their order. A small one does not overtake a large one, so none starves.
-/// * An owner that has a reservation and needs more goes before those that have none: it ends sooner.
-/// * Tenants take turns, so a tenant with many slow connections delays another's request by only a few of its own.
-/// * First parts take about half of the limit at most, which leaves room for frames to be completed.
-/// * What is larger than the whole limit is served alone.
-/// * When everyone who holds memory waits for more, one of them gets it, and the same one until it releases: nobody
-///   else could ever release any. So the sum passes the limit by no more than one owner's reservation.
+/// * A tenant's requests are served in order. A small request does not overtake a large one, so
+///   none starves.
+/// * An owner that has a reservation and needs more goes before owners without one, because it
+///   finishes sooner.
+/// * Tenants are served round-robin, so a tenant with many slow connections delays another tenant's
+///   request by only a few of its own.
+/// * Reservations for the first part of a frame take at most about half of the limit, which leaves
+///   memory for completing frames.
+/// * A request that exceeds the whole limit is served alone.
+/// * If every owner that holds memory waits for more, none could ever release any. One of them is
+///   then allowed past the limit until it releases. So the total exceeds the limit by at most one
+///   owner's reservation.
 ///
-/// At most one entry for each owner.
+/// Each owner has at most one entry.
 #[derive(Debug)]
 pub struct Budget<O> {
     limit: u64,
     used: u64,
-    /// The part of `used` that is held by owners with only a first part.
+    /// The part of `used` held by owners that have reserved only the first part of a frame.
     partial: u64,
     accounts: BTreeMap<O, Account>,
     /// Owners with a reservation that wait for more.
     growing: Queue<O>,
-    /// Owners without one.
+    /// Waiting owners that have no reservation yet.
     fresh: Queue<O>,
-    /// Who was last let past the limit, until it releases.
+    /// The owner that is allowed to exceed the limit until it releases its reservation.
     favourite: Option<O>,
 }
 
 impl<O: Copy + Ord> Budget<O> {
-    /// Nobody holds any of `limit` bytes.
+    /// Creates an unused budget of `limit` bytes.
     #[must_use]
     pub fn new(limit: u64) -> Self {
         Self {
@@ -95,22 +104,24 @@ impl<O: Copy + Ord> Budget<O> {
         }
     }
 
-    /// Reserves `bytes` for `owner`, who has none yet; for one that has, the same as [`grow`](Self::grow).
+    /// Reserves `bytes` for `owner`. If `owner` already has a reservation, this is the same as
+    /// [`grow`](Self::grow).
     pub fn admit(&mut self, owner: O, bytes: u64) -> Admission {
         self.grow(owner, bytes)
     }
 
-    /// Reserves `more` bytes on top of what `owner` has or waits for.
+    /// Reserves `more` bytes in addition to what `owner` holds or waits for.
     pub fn grow(&mut self, owner: O, more: u64) -> Admission {
         self.grow_for(Owner::BROKER, owner, more)
     }
 
-    /// [`grow`](Self::grow) for an owner that belongs to `tenant`.
+    /// Like [`grow`](Self::grow), for an owner that belongs to `tenant`.
     pub fn grow_for(&mut self, tenant: Owner, owner: O, more: u64) -> Admission {
         self.request(tenant, owner, more, false)
     }
 
-    /// Reserves the first part of a frame, whose owner will [grow](Self::grow_for) by the rest.
+    /// Reserves memory for the first part of a frame. The owner later reserves the rest with
+    /// [`grow_for`](Self::grow_for).
     pub fn begin_for(&mut self, tenant: Owner, owner: O, bytes: u64) -> Admission {
         self.request(tenant, owner, bytes, true)
     }
@@ -136,7 +147,7 @@ impl<O: Copy + Ord> Budget<O> {
         } else {
             self.fresh.insert(owner, tenant);
         }
-        // Served at once only if it is the next in its turn.
+        // Grant the request immediately only if it is next in the queue.
         if self.next_in_turn() == Some(owner) {
             self.grant(owner);
             return Admission::Granted;
@@ -144,8 +155,9 @@ impl<O: Copy + Ord> Budget<O> {
         Admission::Waits
     }
 
-    /// Gives back everything `owner` holds and takes it out of the queue: its frame is complete, or it is closed.
-    /// Bytes given back. The caller then asks [`next_granted`](Self::next_granted) until it names nobody.
+    /// Releases everything that `owner` holds and removes it from the queue, when its frame is
+    /// complete or its connection is closed. Returns the bytes released. The caller must then call
+    /// [`next_granted`](Self::next_granted) until it returns `None`.
     pub fn release(&mut self, owner: O) -> u64 {
         let Some(account) = self.accounts.remove(&owner) else {
             return 0;
@@ -164,32 +176,33 @@ impl<O: Copy + Ord> Budget<O> {
         account.granted
     }
 
-    /// The next owner whose request is granted by this call. To be asked until `None` after a release or a change
-    /// of the limit.
+    /// Grants the next waiting request, if possible, and returns its owner. Call this until it
+    /// returns `None` after a release or a change of the limit.
     pub fn next_granted(&mut self) -> Option<O> {
         let owner = self.next_in_turn()?;
         self.grant(owner);
         Some(owner)
     }
 
-    /// Changes the limit. Reservations stand; the caller asks [`next_granted`](Self::next_granted) until `None`.
+    /// Changes the limit, keeping existing reservations. The caller must then call
+    /// [`next_granted`](Self::next_granted) until it returns `None`.
     pub fn set_limit(&mut self, bytes: u64) {
         self.limit = bytes;
     }
 
-    /// Bytes that may be reserved.
+    /// Returns the limit in bytes.
     #[must_use]
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// Bytes reserved now.
+    /// Returns the total bytes currently reserved.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.used
     }
 
-    /// Bytes reserved for `owner`.
+    /// Returns the bytes reserved for `owner`.
     #[must_use]
     pub fn held_by(&self, owner: O) -> u64 {
         self.accounts
@@ -197,25 +210,26 @@ impl<O: Copy + Ord> Budget<O> {
             .map_or(0, |account| account.granted)
     }
 
-    /// Whether `owner` holds or waits for anything.
+    /// Returns whether `owner` holds or waits for any memory.
     #[must_use]
     pub fn knows(&self, owner: O) -> bool {
         self.accounts.contains_key(&owner)
     }
 
-    /// How many owners wait.
+    /// Returns the number of waiting owners.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.growing.0.len() + self.fresh.0.len()
     }
 
-    /// How many owners of this tenant wait.
+    /// Returns the number of waiting owners that belong to `tenant`.
     #[must_use]
     pub fn waiting_of(&self, tenant: Owner) -> usize {
         self.growing.count(tenant) + self.fresh.count(tenant)
     }
 
-    /// A growing owner goes first. If its tenant has more of them, a tenant with none may begin one frame before it.
+    /// Returns the owner to serve next. Owners that extend a reservation go first. But if their
+    /// tenant has several such owners, a tenant with none may start one frame before them.
     fn first_waiting(&self) -> Option<O> {
         let Some(&(grower, tenant)) = self.growing.0.front() else {
             let (first, _) = *self.fresh.0.front()?;
@@ -228,14 +242,15 @@ impl<O: Copy + Ord> Budget<O> {
         Some(passing.map_or(grower, |it| it.0))
     }
 
-    /// Who is to be served next, if that is possible now.
+    /// Returns the next owner to serve, if its request can be granted now.
     fn next_in_turn(&self) -> Option<O> {
         let first = self.first_waiting()?;
         if self.fits(first) {
             return Some(first);
         }
         let holders = self.accounts.len().saturating_sub(self.fresh.0.len());
-        // Nobody is left who could end without getting more. (No holder: `first` is larger than the limit.)
+        // Deadlock: every owner that holds memory waits for more. If there are no holders, `first`
+        // exceeds the whole limit.
         let stuck = holders == self.growing.0.len();
         stuck.then(|| self.favourite.unwrap_or(first))
     }
@@ -248,7 +263,7 @@ impl<O: Copy + Ord> Budget<O> {
         self.used.saturating_add(wanted) <= self.limit
     }
 
-    /// Grants what `owner`, who is next in turn, waits for.
+    /// Grants the pending request of `owner`, which must be next in the queue.
     fn grant(&mut self, owner: O) {
         if !self.fits(owner) {
             self.favourite = Some(owner);
@@ -261,7 +276,7 @@ impl<O: Copy + Ord> Budget<O> {
         } else {
             &mut self.fresh
         };
-        // At the front, but for a favourite.
+        // The owner is at the front of the queue, unless it is the one allowed past the limit.
         queue.remove(owner);
         if account.is_partial && account.granted == 0 {
             self.partial = self.partial.saturating_add(account.wanted);
@@ -274,12 +289,13 @@ impl<O: Copy + Ord> Budget<O> {
     }
 }
 
-/// Whether a connection that retains `owner_bytes` has to stop reading, because from 75 % of the limit on
-/// (`crowded`, see [`MemoryLimiter::is_crowded`](crate::MemoryLimiter::is_crowded)) nobody may retain more than
-/// `limit` / `owners`, `owners` being the connections that retain any.
+/// Returns whether a connection that retains `owner_bytes` must stop reading because it exceeds its
+/// fair share. From 75 % of the limit (`crowded`, see
+/// [`MemoryLimiter::is_crowded`](crate::MemoryLimiter::is_crowded)), no connection may retain more
+/// than `limit` / `owners`, where `owners` is the number of connections that retain any memory.
 ///
-/// To be asked again whenever bytes of the connection are released and whenever the core is notified: what others
-/// do may keep memory crowded for long.
+/// Check again whenever the connection releases bytes and whenever the core is notified, because
+/// other connections may keep memory crowded for a long time.
 #[must_use]
 pub fn over_share(owner_bytes: u64, owners: usize, limit: i64, crowded: bool) -> bool {
     let Ok(limit) = u64::try_from(limit) else {

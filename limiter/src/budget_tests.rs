@@ -58,7 +58,7 @@ fn growing_goes_first_and_never_locks_up() {
     assert_eq!(budget.admit(3, 20), Admission::Waits);
     assert_eq!(budget.grow(1, 30), Admission::Waits, "2 may still end");
     assert_eq!(budget.grow(2, 40), Admission::Waits);
-    // The two holders wait for each other: the first passes, and it alone.
+    // Both holders wait for more memory, so only the first is allowed past the limit.
     assert_eq!(granted(&mut budget), [1]);
     assert_eq!(budget.used(), 130);
     assert_eq!(
@@ -109,7 +109,7 @@ fn ten_thousand_silent_announcements_stay_inside() {
     assert!(budget.used() <= 256 << 20);
     assert_eq!(budget.used(), 51 * (5 << 20));
     assert_eq!(budget.waiting(), 10_000 - 51);
-    // As they are closed, everyone has a turn, in order.
+    // As the owners release their memory, every owner is served in order.
     for owner in 0..10_000 {
         assert_eq!(budget.held_by(owner), 5 << 20);
         budget.release(owner);
@@ -177,11 +177,12 @@ proptest! {
             }
             prop_assert_eq!(budget.used(), held.values().sum::<u64>());
             prop_assert_eq!(budget.waiting(), wanted.len());
-            // Progress: somebody holds memory and does not wait, or nobody waits.
+            // Progress is guaranteed: either some owner holds memory without waiting, or no owner
+            // waits.
             let can_end = held.keys().any(|owner| wanted.iter().all(|(other, _)| other != owner));
             prop_assert!(can_end || wanted.is_empty());
         }
-        // If whoever can end does, everyone has had a turn.
+        // If every owner that can finish does so, all requests are eventually granted.
         for _ in 0..40 {
             let Some(owner) = held.keys().copied().find(|owner| wanted.iter().all(|(other, _)| other != owner)) else { break };
             budget.release(owner);
@@ -195,7 +196,8 @@ proptest! {
         prop_assert_eq!((budget.used(), budget.partial, budget.accounts.len()), (0, 0, 0));
     }
 
-    /// Without growth after the first reservation and without a lowered limit, at most one owner is past it.
+    /// If no reservation grows and the limit is not lowered, the limit is exceeded by at most one
+    /// owner.
     #[test]
     fn the_limit_is_passed_by_one_owner_at_most(
         steps in prop::collection::vec((any::<bool>(), 0..8_u32, 1..150_u64), 1..150)

@@ -1,15 +1,17 @@
-//! Admission of incomplete frames in two classes, so that large frames that never end cannot keep small ones out.
+//! Admission of partially received frames in two size classes, so that stalled large frames cannot
+//! block small frames.
 
 use crate::budget::{Admission, Budget};
 
-/// The share of the limit that only small frames may use: one part in this many.
+/// Small frames get `1 / SMALL_PARTS` of the limit for their exclusive use.
 const SMALL_PARTS: u64 = 4;
 
-/// A [`Budget`] for small frames and one for large ones. By the size it announces first, an owner takes a class and
-/// stays in it until it releases.
+/// One [`Budget`] for small frames and one for large frames. An owner's first request determines
+/// its class, which it keeps until it releases.
 ///
-/// Large frames may use three quarters of the limit, small ones the last quarter. Each class alone keeps the laws of
-/// [`Budget`], so the sum passes the limit by no more than one reservation of each class.
+/// Large frames may use three quarters of the limit, and small frames the remaining quarter. Each
+/// class follows the rules of [`Budget`], so the total exceeds the limit by at most one reservation
+/// per class.
 #[derive(Debug)]
 pub struct FrameBudget<O> {
     small: Budget<O>,
@@ -18,7 +20,8 @@ pub struct FrameBudget<O> {
 }
 
 impl<O: Copy + Ord> FrameBudget<O> {
-    /// Nobody holds any of `limit` bytes. Frames of at most `small_frame` bytes are small.
+    /// Creates an unused budget of `limit` bytes. Frames of at most `small_frame` bytes count as
+    /// small.
     #[must_use]
     pub fn new(limit: u64, small_frame: u64) -> Self {
         let small = limit / SMALL_PARTS;
@@ -29,7 +32,7 @@ impl<O: Copy + Ord> FrameBudget<O> {
         }
     }
 
-    /// Reserves `bytes` for `owner`; for one that already has or waits for some, that much more.
+    /// Reserves `bytes` for `owner`, in addition to anything that it already holds or waits for.
     pub fn admit(&mut self, owner: O, bytes: u64) -> Admission {
         let known = self.small.knows(owner);
         if known || bytes <= self.small_frame && !self.large.knows(owner) {
@@ -39,7 +42,8 @@ impl<O: Copy + Ord> FrameBudget<O> {
         }
     }
 
-    /// Reserves `more` bytes on top of what `owner` has or waits for, in its class.
+    /// Reserves `more` bytes for `owner` in its size class, in addition to what it holds or waits
+    /// for.
     pub fn grow(&mut self, owner: O, more: u64) -> Admission {
         self.admit(owner, more)
     }
@@ -64,25 +68,25 @@ impl<O: Copy + Ord> FrameBudget<O> {
         self.large.set_limit(bytes - small);
     }
 
-    /// Bytes that may be reserved.
+    /// Returns the limit in bytes for both classes together.
     #[must_use]
     pub fn limit(&self) -> u64 {
         self.small.limit() + self.large.limit()
     }
 
-    /// Bytes reserved now.
+    /// Returns the total bytes currently reserved.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.small.used() + self.large.used()
     }
 
-    /// Bytes reserved for `owner`.
+    /// Returns the bytes reserved for `owner`.
     #[must_use]
     pub fn held_by(&self, owner: O) -> u64 {
         self.small.held_by(owner) + self.large.held_by(owner)
     }
 
-    /// How many owners wait.
+    /// Returns the number of waiting owners.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.small.waiting() + self.large.waiting()

@@ -1,12 +1,17 @@
-//! Vela's limiter: how much memory inbound traffic holds, and who must wait because of it. No IO, no clock:
-//! whoever asks brings the time, in nanoseconds since any fixed moment.
+//! Vela's memory and rate limiters, which track the memory held by inbound traffic and decide which
+//! connections must wait. The crate does no IO and reads no clock. Callers pass the time, in
+//! nanoseconds since any fixed origin.
 //!
-//! * [`Account`] counts all memory of a broker against one limit; [`Shares`] divides a pool among its owners.
-//! * [`BufferMemory`] counts what every holder of buffers keeps; [`MemoryLimiter`] decides when reading stops.
-//! * [`Throttle`] says of one connection why it waits; [`RateLimiter`] holds and frees connections by rate.
-//! * [`PeriodBucket`] paces deliveries; its clock counts milliseconds.
-//! * [`MemoryLimit`] is what a sender reserves of before it queues, first come, first served.
-//! * [`FrameBudget`] and [`Budget`] admit the memory of frames that are still incomplete.
+//! * [`Account`] counts all of a broker's memory against one limit. [`Shares`] divides a pool among
+//!   its owners.
+//! * [`BufferMemory`] counts buffer memory by holder. [`MemoryLimiter`] decides when reading from
+//!   sockets stops.
+//! * [`Throttle`] tracks why one connection is paused. [`RateLimiter`] pauses and resumes
+//!   connections by publish rate.
+//! * [`PeriodBucket`] limits dispatch rates. Its clock is in milliseconds.
+//! * [`MemoryLimit`] is a FIFO byte limit from which a sender reserves memory before it queues a
+//!   message.
+//! * [`FrameBudget`] and [`Budget`] admit the memory for partially received frames.
 //!
 //! This crate is stable: a program that is written against a release works with later ones.
 

@@ -1,20 +1,23 @@
-//! Buffer memory: one budget, and how much of it each kind of holder keeps.
+//! Tracks how much of the buffer memory budget each kind of holder uses.
 
 use crate::sync::{AtomicI64, AtomicU64, Ordering};
 
-/// Who keeps buffer memory.
+/// A kind of holder of buffer memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Holder {
-    /// Receive roots: the capacity that inbound frames keep alive. Moved by [`MemoryLimiter`](crate::MemoryLimiter).
+    /// The capacity of the receive buffers that inbound frames keep alive. Updated through
+    /// [`MemoryLimiter`](crate::MemoryLimiter).
     Inbound,
-    /// Blocks of the log on their way to disk.
+    /// Log blocks that are being written to disk.
     Log,
-    /// What is kept only to be quicker: acknowledged log blocks for reads, idle ones for the next chunks. It gives way when memory is
-    /// short. (A slice of a receive root would be `Inbound`: it must not count twice.)
+    /// Memory kept only for speed: committed log blocks cached for reads, and idle blocks kept for
+    /// reuse. It is evicted under memory pressure. A slice of a receive buffer counts as `Inbound`
+    /// instead, so that it is not counted twice.
     Cache,
-    /// Bytes queued to sockets, as far as they are copies of their own.
+    /// Bytes queued for sockets, if they are separate copies and not slices of other buffers.
     Outbound,
-    /// What TLS connections keep between reads and writes: incomplete records, unread plaintext, unsent records.
+    /// The buffers that TLS connections keep between reads and writes: incomplete records, unread
+    /// plaintext and unsent records.
     Tls,
 }
 
@@ -28,7 +31,7 @@ impl Holder {
         Self::Tls,
     ];
 
-    /// The holder's name in metrics.
+    /// Returns the holder's name in metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -41,7 +44,7 @@ impl Holder {
     }
 }
 
-/// A counter alone on its cache line: holders on different cores do not slow each other down.
+/// A byte counter on its own cache line, which avoids false sharing between cores.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Bytes(AtomicI64);
@@ -51,13 +54,15 @@ impl Bytes {
         Self(AtomicI64::new(0))
     }
 
-    /// What is never negative outside: two halves of a hand-over may be seen in either order.
+    /// Returns the count, clamped to 0. An allocation and its release on another thread may be
+    /// observed in either order.
     fn get(&self) -> u64 {
         u64::try_from(self.0.load(Ordering::Relaxed)).unwrap_or(0)
     }
 }
 
-/// Bytes of buffer memory in use, by holder, and the budget they share (`--buffer-memory`). Lock-free.
+/// Lock-free counters of the buffer memory in use by each holder, and their shared budget
+/// (`--buffer-memory`).
 #[derive(Debug)]
 pub struct BufferMemory {
     inbound: Bytes,
@@ -69,7 +74,8 @@ pub struct BufferMemory {
 }
 
 impl BufferMemory {
-    /// Nothing in use, of `budget` bytes. 0: no budget is known, and nothing is ever said to press on it.
+    /// Creates counters at zero with a budget of `budget` bytes. With 0 the budget is unknown, and
+    /// memory pressure is never reported.
     #[must_use]
     pub fn new(budget: u64) -> Self {
         Self {
@@ -82,36 +88,37 @@ impl BufferMemory {
         }
     }
 
-    /// `holder` keeps `bytes` more.
+    /// Records that `holder` has allocated `bytes` bytes.
     pub fn allocated(&self, holder: Holder, bytes: usize) {
         self.counter(holder)
             .0
             .fetch_add(signed(bytes), Ordering::AcqRel);
     }
 
-    /// `holder` keeps `bytes` less.
+    /// Records that `holder` has released `bytes` bytes.
     pub fn released(&self, holder: Holder, bytes: usize) {
         self.counter(holder)
             .0
             .fetch_sub(signed(bytes), Ordering::AcqRel);
     }
 
-    /// Bytes that `holder` keeps now.
+    /// Returns the bytes that `holder` currently uses.
     #[must_use]
     pub fn held_by(&self, holder: Holder) -> u64 {
         self.counter(holder).get()
     }
 
-    /// Bytes in use now, by everyone.
+    /// Returns the bytes currently in use by all holders.
     #[must_use]
     pub fn in_use(&self) -> u64 {
-        // Receive roots, by capacity, from their allocation to the drop of their last slice.
+        // The capacity of receive buffers, from their allocation until their last slice is dropped.
         let inbound = self.inbound.get();
-        // Log blocks, from their first byte until they are acknowledged and nobody reads them.
+        // Log blocks, from their first byte until they are committed and no longer being read.
         let log = self.log.get();
-        // Acknowledged log blocks kept for reads, and idle ones.
+        // Committed log blocks cached for reads, and idle blocks.
         let cache = self.cache.get();
-        // Copies queued to sockets; slices of log blocks or roots are in the terms above.
+        // Copies queued for sockets. Slices of log blocks or receive buffers are already counted
+        // above.
         let outbound = self.outbound.get();
         inbound
             .saturating_add(log)
@@ -120,25 +127,27 @@ impl BufferMemory {
             .saturating_add(self.tls.get())
     }
 
-    /// Bytes there may be in use; 0: not known.
+    /// Returns the budget in bytes, or 0 if it is unknown.
     #[must_use]
     pub fn budget(&self) -> u64 {
         self.budget.load(Ordering::Relaxed)
     }
 
-    /// Changes the budget. Through [`MemoryLimiter::set_budget`](crate::MemoryLimiter::set_budget) it takes effect at once.
+    /// Changes the budget. Use [`MemoryLimiter::set_budget`](crate::MemoryLimiter::set_budget) to
+    /// also re-evaluate throttling immediately.
     pub fn set_budget(&self, bytes: u64) {
         self.budget.store(bytes, Ordering::Release);
     }
 
-    /// Whether at least `percent` of a known budget are in use.
+    /// Returns whether the budget is known and at least `percent` percent of it is in use.
     #[must_use]
     pub fn at_least(&self, percent: u8) -> bool {
         let budget = self.budget();
         budget > 0 && u128::from(self.in_use()) * 100 >= u128::from(budget) * u128::from(percent)
     }
 
-    /// Bytes in use above `percent` of a known budget.
+    /// Returns the bytes in use beyond `percent` percent of the budget, or 0 if the budget is
+    /// unknown.
     #[must_use]
     pub fn above(&self, percent: u8) -> u64 {
         match self.budget() {
@@ -151,20 +160,21 @@ impl BufferMemory {
         }
     }
 
-    /// Inbound bytes more; the sum after it, which is the newest there is.
+    /// Adds `bytes` to the inbound counter and returns its new value.
     pub(crate) fn inbound_allocated(&self, bytes: usize) -> i64 {
         let bytes = signed(bytes);
         self.inbound.0.fetch_add(bytes, Ordering::AcqRel) + bytes
     }
 
-    /// Inbound bytes less; the sum after it.
+    /// Subtracts `bytes` from the inbound counter and returns its new value.
     pub(crate) fn inbound_released(&self, bytes: usize) -> i64 {
         let bytes = signed(bytes);
         self.inbound.0.fetch_sub(bytes, Ordering::AcqRel) - bytes
     }
 
-    /// The newest inbound sum. A read-modify-write and not a load, so that it stands in one order with every
-    /// allocation and release: whoever comes after it also sees what was written before it.
+    /// Returns the latest value of the inbound counter. It uses a read-modify-write instead of a
+    /// load, so that it is totally ordered with every allocation and release. Any later update then
+    /// also sees the writes that preceded this call.
     pub(crate) fn inbound_latest(&self) -> i64 {
         self.inbound.0.fetch_add(0, Ordering::AcqRel)
     }
@@ -180,7 +190,7 @@ impl BufferMemory {
     }
 }
 
-/// No allocation is larger than `isize::MAX`, so nothing is ever cut here.
+/// Converts a size to `i64`. No allocation exceeds `isize::MAX`, so the conversion never saturates.
 fn signed(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

@@ -1,5 +1,6 @@
-//! Tells cores that something changed. A notification carries nothing: the core reads the latest state when
-//! it runs, so that two changes in a row are one look, and an old notification can never bring back an old state.
+//! Notifies cores that the limiter's state has changed. A notification carries no data, and the
+//! core reads the latest state when it runs. So consecutive changes are coalesced, and a stale
+//! notification cannot restore an old state.
 
 use crate::pending::Pending;
 use crate::sync::Mutex;
@@ -11,16 +12,17 @@ struct Entry {
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
-/// A core's end. Dropping it ends the notifications.
+/// A core's registration for notifications. Dropping it unregisters the core.
 pub struct Listener(Arc<Entry>);
 
 impl Listener {
-    /// Called by the core *before* it reads the state. True: there was a change since it last began.
+    /// Clears the notification. The core must call this *before* it reads the state. Returns `true`
+    /// if the state has changed since the previous call.
     pub fn begin(&self) -> bool {
         self.0.pending.begin()
     }
 
-    /// A cheap look: whether there is a change to begin with.
+    /// Returns whether a notification is pending, without clearing it.
     #[must_use]
     pub fn is_notified(&self) -> bool {
         self.0.pending.is_raised()
@@ -33,8 +35,9 @@ impl fmt::Debug for Listener {
     }
 }
 
-/// All listeners. The lock guards only the list: it is taken to register and, after a change of state, to copy
-/// the list; never on the way of a message, and never while a listener is called.
+/// The registered listeners. The lock protects only the list, and is taken to register a listener
+/// or to copy the list after a state change. It is never taken on a message's path, or held while a
+/// listener is called.
 pub(crate) struct Listeners {
     list: Mutex<Vec<Weak<Entry>>>,
 }
@@ -46,8 +49,9 @@ impl Listeners {
         }
     }
 
-    /// Adds a listener, which is notified from the start: a core that registers while the state changes either
-    /// is on the list when the change copies it, or reads the state after the change.
+    /// Registers a listener and notifies it immediately. A core that registers during a state
+    /// change is then either in the list that the change copies, or reads the state after the
+    /// change.
     pub(crate) fn register(&self, wake: Box<dyn Fn() + Send + Sync>) -> Listener {
         let entry = Arc::new(Entry {
             pending: Pending::new(),

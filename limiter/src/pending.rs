@@ -1,26 +1,27 @@
-//! One flag that says: there is something for you.
+//! An atomic flag that coalesces the wakeups of a queue's single receiver.
 //!
-//! However many senders put however much into a queue, its one receiver is woken at most once until it
-//! has begun to look. The rule has two halves, and both are needed:
+//! However many items any number of senders queue, the receiver is woken at most once until it
+//! starts draining. Both sides must follow the protocol:
 //!
-//! * a sender first queues, then calls [`Pending::raise`], and wakes the receiver only if that says so;
-//! * the receiver calls [`Pending::begin`] *before* it drains. What is queued after that raises the flag
-//!   anew; what was queued before it is seen by this drain.
+//! * A sender first queues its item, then calls [`Pending::raise`], and wakes the receiver only if
+//!   that returns `true`.
+//! * The receiver calls [`Pending::begin`] *before* it drains. Items queued earlier are seen by
+//!   this drain, and items queued later raise the flag again.
 //!
-//! A receiver that looks again before it sleeps need not be woken while it works: it calls [`Pending::begin_awake`] instead, and
-//! [`Pending::rest`] before it sleeps.
+//! A receiver that checks the flag again before sleeping needs no wakeups while it works. It calls
+//! [`Pending::begin_awake`] instead, and [`Pending::rest`] before it sleeps.
 
 #[cfg(loom)]
 use loom::sync::atomic::{AtomicU8, Ordering};
 #[cfg(not(loom))]
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// Something was queued since the receiver last began.
+/// Set if an item was queued since the receiver last started draining.
 const RAISED: u8 = 1;
-/// The receiver looks at the flag before it sleeps.
+/// Set while the receiver is awake and will check the flag before it sleeps.
 const AWAKE: u8 = 2;
 
-/// The flag between many senders and one receiver.
+/// A wakeup flag between many senders and one receiver.
 #[derive(Debug)]
 pub struct Pending {
     state: AtomicU8,
@@ -33,7 +34,7 @@ impl Default for Pending {
 }
 
 impl Pending {
-    /// A flag that is down.
+    /// Creates a flag that is not raised.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -41,26 +42,31 @@ impl Pending {
         }
     }
 
-    /// Called by a sender after it has queued something. True: this call turned the flag from down to up while the
-    /// receiver may sleep, so this sender has to wake it.
+    /// Raises the flag. A sender calls this after queuing an item. Returns `true` if the flag was
+    /// clear and the receiver may be asleep, so that this sender must wake it.
     #[must_use]
     pub fn raise(&self) -> bool {
-        // Release: whoever takes the flag down afterwards sees what was queued before it.
+        // Release ordering: the receiver that later clears the flag sees everything queued before
+        // this call.
         self.state.fetch_or(RAISED, Ordering::AcqRel) == 0
     }
 
-    /// Called by the receiver before it drains. True: the flag was up.
+    /// Clears the flag. The receiver calls this before draining. Returns `true` if the flag was
+    /// raised.
     pub fn begin(&self) -> bool {
-        // A read-modify-write, not a store: it must read the last raise to see what that sender queued.
+        // Use a swap instead of a store, which synchronizes with the last `raise` and makes that
+        // sender's items visible.
         self.state.swap(0, Ordering::AcqRel) & RAISED != 0
     }
 
-    /// Like [`begin`](Self::begin), for a receiver that calls [`rest`](Self::rest) before it sleeps: nobody wakes it until then.
+    /// Like [`begin`](Self::begin), but suppresses wakeups until the receiver calls
+    /// [`rest`](Self::rest).
     pub fn begin_awake(&self) -> bool {
         self.state.swap(AWAKE, Ordering::AcqRel) & RAISED != 0
     }
 
-    /// Called by an awake receiver that has nothing left to do. True: the next sender wakes it. False: there is something already.
+    /// Re-enables wakeups before an awake receiver sleeps. Returns `true` if it may sleep, or
+    /// `false` if items were queued in the meantime.
     #[must_use]
     pub fn rest(&self) -> bool {
         self.state
@@ -68,7 +74,8 @@ impl Pending {
             .is_ok()
     }
 
-    /// Whether the flag is up: a cheap look for a receiver that polls anyway.
+    /// Returns whether the flag is raised, without clearing it. This is a cheap check for a
+    /// receiver that polls anyway.
     #[must_use]
     pub fn is_raised(&self) -> bool {
         self.state.load(Ordering::Acquire) & RAISED != 0
@@ -118,8 +125,9 @@ mod loom_tests {
         wake: Notify,
     }
 
-    /// In every interleaving the receiver gets everything, though it sleeps whenever its queue is empty and
-    /// nobody wakes it but the sender whose `raise` said so. A lost wake is a deadlock, which loom reports.
+    /// In every interleaving the receiver gets all items, although it sleeps whenever its queue is
+    /// empty and is woken only when `raise` returns `true`. A lost wakeup is a deadlock, which loom
+    /// reports.
     #[test]
     fn nothing_is_left_behind_by_a_sleeping_receiver() {
         loom::model(|| {
@@ -156,7 +164,8 @@ mod loom_tests {
         });
     }
 
-    /// No wake is lost for a receiver that looks at the flag before it sleeps, and sleeps only if it may.
+    /// No wakeup is lost for a receiver that uses `begin_awake` and sleeps only if `rest` returns
+    /// `true`.
     #[test]
     fn nothing_is_left_behind_by_one_that_is_awake() {
         loom::model(|| {

@@ -1,13 +1,16 @@
-//! A token bucket for "so many in each period", whose limit can follow another flow: what dispatch rates need.
+//! A token bucket for dispatch rates: a number of tokens per period, plus extra grants that let the
+//! limit follow another rate.
 
-/// Holds one period's tokens and refills evenly. Times are the caller's, in milliseconds.
+/// A token bucket that holds one period's tokens and refills evenly. The caller supplies the time
+/// in milliseconds.
 ///
-/// The balance is kept in tokens times milliseconds of the period, so a refill is a product and nothing is rounded.
+/// The balance is stored as tokens multiplied by the period in milliseconds, so a refill needs only
+/// a multiplication and nothing is rounded.
 #[derive(Clone, Debug)]
 pub struct PeriodBucket {
     limit: u64,
     period_ms: u64,
-    /// Negative: debt.
+    /// The balance in tokens multiplied by `period_ms`. A negative balance is debt.
     balance: i128,
     refilled_ms: u64,
     /// Tokens granted beyond the limit in the previous period and in this one. They add to the capacity.
@@ -15,7 +18,7 @@ pub struct PeriodBucket {
 }
 
 impl PeriodBucket {
-    /// A full bucket of `limit` tokens for each period of so many seconds; both count as at least 1.
+    /// Creates a full bucket of `limit` tokens per `period_seconds`. Both are raised to at least 1.
     #[must_use]
     pub fn new(limit: u64, period_seconds: u32, now_ms: u64) -> Self {
         let (limit, period_ms) = (limit.max(1), u64::from(period_seconds.max(1)) * 1000);
@@ -53,26 +56,27 @@ impl PeriodBucket {
         self.refilled_ms = now_ms;
     }
 
-    /// Adds tokens beyond the limit. They lapse unless they are used by the end of the next period.
+    /// Adds tokens beyond the limit. They expire unless they are used by the end of the next
+    /// period.
     pub fn grant(&mut self, now_ms: u64, tokens: u64) {
         self.refill(now_ms);
         self.granted[1] = self.granted[1].saturating_add(tokens);
         self.balance = self.balance.saturating_add(self.scaled(tokens));
     }
 
-    /// Whole tokens that there are; 0 while in debt.
+    /// Returns the number of whole tokens available, or 0 while in debt.
     pub fn available(&mut self, now_ms: u64) -> u64 {
         self.refill(now_ms);
         u64::try_from(self.balance.max(0) / self.scaled(1)).unwrap_or(u64::MAX)
     }
 
-    /// Takes `tokens`, whatever is there.
+    /// Consumes `tokens`, going into debt if necessary.
     pub fn consume(&mut self, now_ms: u64, tokens: u64) {
         self.refill(now_ms);
         self.balance = self.balance.saturating_sub(self.scaled(tokens));
     }
 
-    /// Milliseconds until there is a whole token; 0: there is one.
+    /// Returns the milliseconds until a whole token is available, or 0 if one is available now.
     pub fn wait_ms(&mut self, now_ms: u64) -> u64 {
         self.refill(now_ms);
         let missing = self.scaled(1).saturating_sub(self.balance).max(0);

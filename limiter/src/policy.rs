@@ -1,12 +1,15 @@
-//! When reading sockets stops because inbound frames keep too much memory, and when it begins again.
+//! Decides when the broker stops reading from sockets because inbound frames retain too much
+//! memory, and when it resumes.
 //!
-//! The steady path is one read-modify-write of the counter and one load of the state word. All that decides is
-//! in that one word (mode, limit, active, crowded, throttled, pressed), so that a transition is one compare-and-swap.
+//! The fast path is one read-modify-write of the inbound byte counter and one load of the state
+//! word. That word holds the whole state (mode, limit, active, crowded, throttled, pressed), so a
+//! transition is a single compare-and-swap.
 //!
-//! Why nothing is ever stuck: whoever moves the counter afterwards reads the word; whoever moves the word
-//! afterwards reads the counter, by a read-modify-write. Of any two such moves the later sees the earlier: if the
-//! reader of the counter came first, its release is acquired by the one that moved the counter, who therefore
-//! sees the new word. On x86-64 these orderings cost nothing over relaxed ones.
+//! No transition is missed. A thread that updates the counter then reads the state word, and a
+//! thread that updates the word then reads the counter with a read-modify-write. Of any two such
+//! updates, the later sees the earlier: if the counter's reader came first, the thread that updates
+//! the counter acquires its release and so sees the new word. On x86-64 these orderings cost no
+//! more than relaxed ones.
 
 use crate::memory::{BufferMemory, Holder};
 use crate::notify::{Listener, Listeners};
@@ -15,29 +18,29 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
-/// `auto` becomes active from this share of the buffer-memory budget (percent).
+/// The percentage of the buffer memory budget at which mode `auto` starts limiting.
 pub const ACTIVATE_PERCENT: u8 = 85;
-/// `auto` stands down below this share of the buffer-memory budget (percent).
+/// The percentage of the buffer memory budget below which mode `auto` stops limiting.
 pub const STAND_DOWN_PERCENT: u8 = 65;
-/// Limits above this (bytes; 128 TiB) count as this.
+/// The maximum limit in bytes (128 TiB). Larger limits are clamped to it.
 pub const MAX_LIMIT: i64 = (1 << LIMIT_BITS) - 1;
 
-/// What the limiter does (`inProgressRequestFrameMemoryLimitEnabled`).
+/// The operating mode of the inbound memory limiter (`inProgressRequestFrameMemoryLimitEnabled`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// Nothing is counted, nothing is limited.
+    /// Inbound memory is neither counted nor limited.
     Disabled,
-    /// Counts, limits nothing.
+    /// Inbound memory is counted but not limited.
     Tracking,
-    /// Limits while the buffer-memory budget is under pressure.
+    /// Inbound memory is limited only while the buffer memory budget is under pressure.
     #[default]
     Auto,
-    /// Limits always.
+    /// Inbound memory is always limited.
     Enabled,
 }
 
 impl Mode {
-    /// The mode's name, as the setting takes it.
+    /// Returns the mode's name as used in the setting.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -73,7 +76,7 @@ impl fmt::Display for Mode {
     }
 }
 
-/// A mode that does not exist.
+/// The error for an unknown limiter mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ParseModeError(String);
 
@@ -93,14 +96,15 @@ impl std::error::Error for ParseModeError {}
 impl FromStr for Mode {
     type Err = ParseModeError;
 
-    /// Case does not matter. `false` is `auto` and `true` is `enabled`: the setting once was a boolean.
+    /// Parses a mode, ignoring case. For compatibility with the boolean form of the setting,
+    /// `false` means `auto` and `true` means `enabled`.
     fn from_str(text: &str) -> Result<Self, ParseModeError> {
         match text.trim().to_ascii_lowercase().as_str() {
             "disabled" => Ok(Self::Disabled),
             "tracking" => Ok(Self::Tracking),
             "auto" | "false" => Ok(Self::Auto),
             "enabled" | "true" => Ok(Self::Enabled),
-            // A text from the network goes into a message for a person: not all of it.
+            // The text may come from the network and appears in an error message, so truncate it.
             _ => Err(ParseModeError(text.chars().take(64).collect())),
         }
     }
@@ -115,23 +119,25 @@ const LIMIT_BITS: u32 = 47;
 const GENERATION_SHIFT: u32 = LIMIT_SHIFT + LIMIT_BITS;
 const GENERATION_BITS: u32 = 64 - GENERATION_SHIFT;
 
-/// Everything the limiter decides by and has decided, at one moment.
+/// A consistent snapshot of the inbound memory limiter's settings and decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
-    /// The mode.
+    /// The limiter's operating mode.
     pub mode: Mode,
-    /// Bytes that may be retained, at most [`MAX_LIMIT`]; 0: the limiter is off.
+    /// The bytes that inbound frames may retain, at most [`MAX_LIMIT`]; 0 turns the limiter off.
     pub limit: i64,
-    /// `auto` is under pressure and limits.
+    /// Whether mode `auto` is currently limiting because of memory pressure.
     pub active: bool,
-    /// 75 % of the limit were reached and half of it not yet again: connections over their fair share wait.
+    /// Set at 75 % of the limit and cleared at half of it. While set, connections above their fair
+    /// share stop reading.
     pub crowded: bool,
-    /// The limit was exceeded and half of it not reached again: no connection reads.
+    /// Set above the limit and cleared at half of it. While set, no connection is read.
     pub throttled: bool,
-    /// 85 % of the buffer-memory budget were in use and less than 65 % not yet again: what is kept only to be quicker gives way, in
-    /// every mode. True whenever `active` is, so a cache alone never keeps `auto` active.
+    /// Set at 85 % of the buffer memory budget and cleared below 65 %, in every mode. While set,
+    /// caches are evicted. It is always set when `active` is, so a cache alone never keeps `auto`
+    /// active.
     pub pressed: bool,
-    /// One more (modulo 2048) at every change.
+    /// A counter that is incremented (modulo 2048) at every state change.
     pub generation: u16,
 }
 
@@ -160,7 +166,8 @@ impl State {
             | u64::from(self.generation) << GENERATION_SHIFT
     }
 
-    /// The state that the policy wants when `retained` bytes are alive. A fixed point of itself.
+    /// Returns the state that the policy requires when inbound frames retain `retained` bytes.
+    /// Applying it twice gives the same result.
     fn decide(mut self, retained: i64, memory: &BufferMemory) -> Self {
         let high = memory.at_least(ACTIVATE_PERCENT);
         let still_high = high || memory.at_least(STAND_DOWN_PERCENT);
@@ -191,26 +198,27 @@ fn clamp_limit(bytes: i64) -> i64 {
     bytes.clamp(0, MAX_LIMIT)
 }
 
-/// 1.5 L, rounded down: more than this is more than 1.5 L.
+/// Returns 1.5 times the limit, rounded down. Mode `auto` becomes active only above this many
+/// retained bytes.
 fn activation_mark(limit: i64) -> i64 {
     limit + limit / 2
 }
 
-/// 75 % of L, rounded up.
+/// Returns 75 % of the limit, rounded up.
 fn crowded_mark(limit: i64) -> i64 {
     limit - limit / 4
 }
 
-/// How often the limiter changed its mind since it was made.
+/// Counts of the limiter's state transitions since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Transitions {
-    /// Reading was stopped.
+    /// Number of times that reading was stopped.
     pub throttled: u64,
-    /// Reading was allowed again.
+    /// Number of times that reading was resumed.
     pub cleared: u64,
-    /// `auto` became active.
+    /// Number of times that mode `auto` started limiting.
     pub activated: u64,
-    /// `auto` stood down.
+    /// Number of times that mode `auto` stopped limiting.
     pub stood_down: u64,
 }
 
@@ -253,7 +261,7 @@ impl Counts {
     }
 }
 
-/// The limiter of retained inbound memory, shared by all cores.
+/// The limiter of the memory retained by inbound frames, shared by all cores.
 #[derive(Debug)]
 pub struct MemoryLimiter {
     memory: Arc<BufferMemory>,
@@ -263,7 +271,8 @@ pub struct MemoryLimiter {
 }
 
 impl MemoryLimiter {
-    /// A limiter over the inbound bytes of `memory`. `limit`: bytes; at most [`MAX_LIMIT`]; 0 or less: off.
+    /// Creates a limiter for the inbound bytes of `memory`. `limit` is in bytes, capped at
+    /// [`MAX_LIMIT`]; 0 or less turns the limiter off.
     #[must_use]
     pub fn new(mode: Mode, limit: i64, memory: Arc<BufferMemory>) -> Self {
         let state = State {
@@ -283,15 +292,16 @@ impl MemoryLimiter {
         }
     }
 
-    /// Whether a root that is allocated now has to be counted: not in `disabled`. The root remembers the answer:
-    /// [`released`](Self::released) is called for exactly those for which [`allocated`](Self::allocated) was.
+    /// Returns whether a receive buffer allocated now must be counted, which is the case unless the
+    /// mode is `disabled`. The buffer must remember the result, so that
+    /// [`released`](Self::released) is called exactly if [`allocated`](Self::allocated) was.
     #[must_use]
     pub fn counts(&self) -> bool {
         Mode::from_bits(self.word.load(Ordering::Relaxed)) != Mode::Disabled
     }
 
-    /// Counts a root of `bytes` capacity in. What is to be done about it, the next read finds in
-    /// [`is_throttled`](Self::is_throttled).
+    /// Records the allocation of a receive buffer with a capacity of `bytes`. The next read sees
+    /// any resulting throttling through [`is_throttled`](Self::is_throttled).
     #[inline]
     pub fn allocated(&self, bytes: usize) {
         let retained = self.memory.inbound_allocated(bytes);
@@ -301,7 +311,8 @@ impl MemoryLimiter {
         }
     }
 
-    /// Counts a counted root of `bytes` capacity out again, on any core. The last release drives recovery.
+    /// Records the release of a counted receive buffer with a capacity of `bytes`, on any core. The
+    /// release that reaches the low mark ends throttling.
     #[inline]
     pub fn released(&self, bytes: usize) {
         let retained = self.memory.inbound_released(bytes);
@@ -311,63 +322,66 @@ impl MemoryLimiter {
         }
     }
 
-    /// Bytes of root capacity alive now, as far as they were counted.
+    /// Returns the total capacity in bytes of the counted receive buffers that are alive.
     #[must_use]
     pub fn retained(&self) -> u64 {
         self.memory.held_by(Holder::Inbound)
     }
 
-    /// Whether no connection may read.
+    /// Returns whether all connections must stop reading.
     #[inline]
     #[must_use]
     pub fn is_throttled(&self) -> bool {
         self.word.load(Ordering::Relaxed) & THROTTLED != 0
     }
 
-    /// Whether connections over their fair share may not read (see [`over_share`](crate::over_share)).
+    /// Returns whether connections above their fair share must stop reading (see
+    /// [`over_share`](crate::over_share)).
     #[inline]
     #[must_use]
     pub fn is_crowded(&self) -> bool {
         self.word.load(Ordering::Relaxed) & CROWDED != 0
     }
 
-    /// Everything at one moment.
+    /// Returns a consistent snapshot of the limiter's state.
     #[must_use]
     pub fn state(&self) -> State {
         State::unpack(self.word.load(Ordering::Acquire))
     }
 
-    /// The mode.
+    /// Returns the limiter's operating mode.
     #[must_use]
     pub fn mode(&self) -> Mode {
         self.state().mode
     }
 
-    /// The limit in bytes; 0: off.
+    /// Returns the limit in bytes, or 0 if the limiter is off.
     #[must_use]
     pub fn limit(&self) -> i64 {
         self.state().limit
     }
 
-    /// Changes the mode; every core is notified, and the limit applies (or no longer applies) at once.
+    /// Changes the mode with immediate effect, and notifies every core.
     pub fn set_mode(&self, mode: Mode) {
         self.change(|state| State { mode, ..state });
     }
 
-    /// Changes the limit (bytes; at most [`MAX_LIMIT`]; 0 or less: off), like [`set_mode`](Self::set_mode).
+    /// Changes the limit with immediate effect, like [`set_mode`](Self::set_mode). `bytes` is
+    /// capped at [`MAX_LIMIT`]; 0 or less turns the limiter off.
     pub fn set_limit(&self, bytes: i64) {
         let limit = clamp_limit(bytes);
         self.change(|state| State { limit, ..state });
     }
 
-    /// Changes the budget of the buffer memory (bytes; 0: not known), like [`set_mode`](Self::set_mode).
+    /// Changes the buffer memory budget with immediate effect, like [`set_mode`](Self::set_mode); 0
+    /// means unknown.
     pub fn set_budget(&self, bytes: u64) {
         self.memory.set_budget(bytes);
         self.change(|state| state);
     }
 
-    /// To be called after another holder than `Inbound` took or released memory: the budget may be under pressure now, or no
-    /// longer. A few loads, mostly.
+    /// Re-evaluates the pressure on the buffer memory budget. Call this after any holder other than
+    /// `Inbound` has allocated or released memory. It usually costs only a few loads.
     #[inline]
     pub fn reconsider(&self) {
         let word = self.word.load(Ordering::Relaxed);
@@ -381,27 +395,28 @@ impl MemoryLimiter {
         }
     }
 
-    /// Bytes that have to be given up before the budget is no longer under pressure; 0 when it is not.
+    /// Returns the bytes that must be freed to end the pressure on the buffer memory budget, or 0
+    /// without pressure.
     #[inline]
     #[must_use]
     pub fn excess(&self) -> u64 {
         if self.word.load(Ordering::Relaxed) & PRESSED == 0 {
             return 0;
         }
-        // Exactly at the mark is still too much.
+        // Usage must fall strictly below the mark, hence the additional byte.
         match self.memory.at_least(STAND_DOWN_PERCENT) {
             true => self.memory.above(STAND_DOWN_PERCENT) + 1,
             false => 0,
         }
     }
 
-    /// The memory this limiter watches.
+    /// Returns the buffer memory counters that this limiter watches.
     #[must_use]
     pub fn memory(&self) -> &Arc<BufferMemory> {
         &self.memory
     }
 
-    /// Transitions since the start.
+    /// Returns the counts of state transitions since the limiter's creation.
     #[must_use]
     pub fn transitions(&self) -> Transitions {
         Transitions {
@@ -412,15 +427,17 @@ impl MemoryLimiter {
         }
     }
 
-    /// Registers a core. `wake` is called, outside any lock, on whatever thread changes the state, at most once
-    /// until the core calls [`Listener::begin`]; the core then reads [`state`](Self::state). It is called once
-    /// before this returns, so that a core never misses the state it starts with.
+    /// Registers a core for notifications. `wake` is called outside any lock, on whichever thread
+    /// changes the state, and at most once until the core calls [`Listener::begin`]. The core then
+    /// reads [`state`](Self::state). `wake` is also called once before this method returns, so that
+    /// the core sees the initial state.
     #[must_use]
     pub fn register(&self, wake: impl Fn() + Send + Sync + 'static) -> Listener {
         self.listeners.register(Box::new(wake))
     }
 
-    /// Whether `retained` bytes after an allocation may change the state of `word`.
+    /// Returns whether an allocation that raised the total to `retained` bytes may change the state
+    /// in `word`.
     #[inline]
     fn allocation_matters(&self, word: u64, retained: i64) -> bool {
         let mode = Mode::from_bits(word);
@@ -437,11 +454,13 @@ impl MemoryLimiter {
         if mode == Mode::Enabled || word & ACTIVE != 0 {
             return retained >= crowded_mark(limit);
         }
-        // Only now can `auto` become active, so only now the budget is looked at.
+        // Mode `auto` can activate only above the activation mark, so the more expensive budget
+        // check comes second.
         retained > activation_mark(limit) && self.memory.at_least(ACTIVATE_PERCENT)
     }
 
-    /// Whether `retained` bytes after a release may change the state of `word`.
+    /// Returns whether a release that lowered the total to `retained` bytes may change the state in
+    /// `word`.
     #[inline]
     fn release_matters(&self, word: u64, retained: i64) -> bool {
         if word & CROWDED != 0 && retained <= limit_of(word) / 2 {
@@ -450,8 +469,8 @@ impl MemoryLimiter {
         word & PRESSED != 0 && !self.memory.at_least(STAND_DOWN_PERCENT)
     }
 
-    /// Moves the state to what the policy wants of `edit(state)`, one compare-and-swap at a time, until it wants
-    /// nothing more; then notifies.
+    /// Applies `edit` and then the policy to the state with compare-and-swap, repeating until the
+    /// state is stable, and then notifies the listeners.
     #[cold]
     fn change(&self, edit: impl Fn(State) -> State) {
         let mut word = self.word.load(Ordering::Acquire);

@@ -10,7 +10,7 @@ fn limiter(mode: Mode, limit: i64, budget: u64) -> Arc<MemoryLimiter> {
     ))
 }
 
-/// What must be true when nobody is between two steps.
+/// Asserts the invariants that must hold when no operation on the limiter is in progress.
 fn at_rest(limiter: &MemoryLimiter) {
     let state = limiter.state();
     let retained = i64::try_from(limiter.retained()).unwrap();
@@ -110,7 +110,7 @@ mod plain {
         assert!(limiter.state().active && limiter.is_throttled());
         assert_eq!(limiter.transitions().activated, 1);
 
-        // The L and L/2 marks also hold while `auto` is active.
+        // The thresholds at the limit and at half the limit also apply while `auto` is active.
         limiter.released(101);
         assert!(limiter.is_throttled(), "51");
         limiter.released(1);
@@ -118,7 +118,7 @@ mod plain {
         limiter.allocated(51);
         assert!(limiter.is_throttled(), "101 while active");
 
-        // 65 % exactly is not below it.
+        // At exactly 65 % of the budget, `auto` stays active.
         limiter.memory().released(Holder::Cache, 149);
         assert_eq!(limiter.memory().in_use(), 650);
         limiter.reconsider();
@@ -176,7 +176,8 @@ mod plain {
         }
     }
 
-    /// What gives way is told to as long as `auto` is active, so it alone cannot keep it so.
+    /// Caches are asked to shrink for as long as `auto` is active, so a cache alone cannot keep it
+    /// active.
     #[test]
     fn whoever_keeps_auto_active_is_asked_for_memory() {
         let limiter = limiter(Mode::Auto, 100, 1_000);
@@ -346,8 +347,8 @@ mod plain {
             prop_assert_eq!(State::unpack(state.pack()), state);
         }
 
-        /// The quick looks of the steady path miss nothing: after every step the state is one the policy would not
-        /// change, and it is what a direct reading of the rules says.
+        /// The fast-path checks miss no transition: after every step, the state is stable under the
+        /// policy and matches a direct implementation of the rules.
         #[test]
         fn the_steady_path_agrees_with_the_rules(steps in prop::collection::vec(step(), 1..200)) {
             let limiter = limiter(Mode::Auto, 500, 2_000);
@@ -380,7 +381,7 @@ mod plain {
                 let in_use = retained + others.iter().map(|bytes| i64::from(*bytes)).sum::<i64>();
                 let budget = i64::try_from(limiter.memory().budget()).unwrap();
                 let state = limiter.state();
-                // The rules, as the settings' documentation says them.
+                // The expected state, according to the documentation of the settings.
                 let used = if budget == 0 { 0.0 } else { in_use as f64 / budget as f64 };
                 let limit = state.limit as f64;
                 let limits = state.limit > 0 && match state.mode {
@@ -391,7 +392,8 @@ mod plain {
                 };
                 active = limits && state.mode == Mode::Auto;
                 throttled = limits && if throttled { retained as f64 > limit / 2.0 } else { retained as f64 > limit };
-                // What `reconsider` is told of alone sets off the giving way; a core calls it at the end of every turn.
+                // Only `reconsider` sets the pressure flag that evicts caches. A core calls it at
+                // the end of every event loop iteration.
                 limiter.reconsider();
                 pressed = used >= 0.85 || pressed && used >= 0.65;
                 prop_assert_eq!(limiter.state().pressed, pressed);
@@ -419,7 +421,8 @@ mod loom_models {
         thread::spawn(move || work(&limiter))
     }
 
-    /// Every interleaving with at most `preemptions` switches that nothing forced.
+    /// Runs `body` under loom in every interleaving with at most `preemptions` preemptive context
+    /// switches.
     fn model(preemptions: usize, body: impl Fn() + Sync + Send + 'static) {
         let mut builder = loom::model::Builder::new();
         builder.preemption_bound = Some(preemptions);
@@ -477,7 +480,7 @@ mod loom_models {
         });
     }
 
-    /// A core that has looked as often as it was told ends up with the state that is.
+    /// A core that reads the state after each notification ends up with the final state.
     #[test]
     fn a_notification_is_never_lost() {
         model(4, || {
@@ -501,7 +504,7 @@ mod loom_models {
         });
     }
 
-    /// A lost wake is a deadlock, which loom reports.
+    /// A lost wakeup is a deadlock, which loom reports.
     #[test]
     fn a_sleeping_core_is_woken() {
         model(4, || {
@@ -584,7 +587,8 @@ mod loom_models {
 
     #[test]
     fn allocation_release_and_two_settings_at_once() {
-        // The third preemption takes minutes, so the full tier of scripts/test leaves it to `long`.
+        // Exploring three preemptions takes minutes, so the full tier of scripts/test uses two and
+        // only the `long` tier uses three.
         let is_short = std::env::var_os("VELA_LOOM_SHORT").is_some();
         model(if is_short { 2 } else { 3 }, || {
             let limiter = limiter(Mode::Auto, 10, 10);

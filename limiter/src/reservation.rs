@@ -1,10 +1,12 @@
-//! A limit on bytes that many callers reserve and give back, first come first served.
+//! A byte limit from which many callers reserve and release memory, in FIFO order.
 //!
-//! While nobody waits, a reservation is one compare-and-swap and its release one subtraction. Who finds no room
-//! queues; from then on nobody overtakes, and every release grants to the front of the queue. How a caller
-//! waits is its own matter: a [`Waker`] wakes a task or unparks a thread, so both stand in one queue.
+//! Without waiters, a reservation is one compare-and-swap and a release is one subtraction. A
+//! caller whose request does not fit is queued. Later callers cannot overtake it, and every release
+//! grants requests from the front of the queue. A [`Waker`] can wake a task or unpark a thread, so
+//! tasks and threads share one queue.
 //!
-//! One that is larger than the whole limit is granted when nothing else is in use: it is late, but never stuck.
+//! A request that exceeds the whole limit is granted once nothing else is reserved, so it is
+//! delayed but never stuck.
 
 use crate::sync::{AtomicU64, Mutex, Ordering};
 use std::collections::{BTreeSet, VecDeque};
@@ -14,20 +16,22 @@ use std::pin::Pin;
 use std::sync::{Arc, PoisonError};
 use std::task::{Context, Poll, Waker};
 
-/// Set in the state while somebody waits. The bytes in use stand above it.
+/// The bit of the state word that is set while any caller waits. The higher bits hold the bytes in
+/// use.
 const WAITING: u64 = 1;
 const SHIFT: u32 = 1;
-/// More than any memory holds, so that no sum of reservations overflows.
+/// The cap on a single reservation. It exceeds any real memory size and keeps the sum of
+/// reservations from overflowing.
 const LARGEST: u64 = 1 << 46;
 
-/// Room was wanted and there is none, or somebody else has waited for it longer.
+/// The error for a reservation that does not fit, or that would overtake a waiting caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Full {
     /// Bytes in use.
     pub used: u64,
     /// The limit in bytes.
     pub limit: u64,
-    /// Bytes wanted.
+    /// Bytes requested.
     pub wanted: u64,
 }
 
@@ -40,9 +44,9 @@ struct Waiter {
 #[derive(Default)]
 struct Queue {
     next_ticket: u64,
-    /// In the order of arrival, so tickets ascend.
+    /// The waiters in arrival order, and so in ascending ticket order.
     waiting: VecDeque<Waiter>,
-    /// Tickets that were granted and whose owners have not yet looked.
+    /// The tickets of waiters that have been granted memory but not polled since.
     granted: BTreeSet<u64>,
 }
 
@@ -53,12 +57,12 @@ struct Inner {
     queue: Mutex<Queue>,
 }
 
-/// The limit. Clones share it.
+/// A byte limit with FIFO reservations. Clones share the same limit.
 #[derive(Clone)]
 pub struct MemoryLimit(Arc<Inner>);
 
 impl MemoryLimit {
-    /// A limit of so many bytes; 0 means none.
+    /// Creates a limit of `limit` bytes; 0 means no limit.
     #[must_use]
     pub fn new(limit: u64) -> Self {
         let limit = if limit == 0 { u64::MAX } else { limit };
@@ -70,34 +74,34 @@ impl MemoryLimit {
         }))
     }
 
-    /// The limit in bytes; `u64::MAX` if there is none.
+    /// Returns the limit in bytes, or `u64::MAX` if there is none.
     #[must_use]
     pub fn limit(&self) -> u64 {
         self.0.limit
     }
 
-    /// Bytes in use.
+    /// Returns the bytes currently reserved.
     #[must_use]
     pub fn used(&self) -> u64 {
         self.0.state.load(Ordering::Acquire) >> SHIFT
     }
 
-    /// The most bytes that were ever in use at once.
+    /// Returns the highest number of bytes ever reserved at once.
     #[must_use]
     pub fn peak(&self) -> u64 {
         self.0.peak.load(Ordering::Relaxed)
     }
 
-    /// How many wait.
+    /// Returns the number of waiting callers.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.0.lock().waiting.len()
     }
 
-    /// Reserves at once.
+    /// Reserves `bytes` without waiting.
     ///
     /// # Errors
-    /// [`Full`] if there is no room, or somebody waits for it.
+    /// [`Full`] if the bytes do not fit, or another caller is already waiting.
     pub fn try_reserve(&self, bytes: u64) -> Result<Reservation, Full> {
         let bytes = bytes.min(LARGEST);
         let mut state = self.0.state.load(Ordering::Relaxed);
@@ -125,8 +129,9 @@ impl MemoryLimit {
         }
     }
 
-    /// Reserves when there is room, in the order of the first polls. Dropping the future before it is ready gives up its
-    /// place, and gives on what it may just have been granted.
+    /// Returns a future that reserves `bytes` once they fit. Futures are served in the order of
+    /// their first polls. Dropping the future before it is ready removes it from the queue and
+    /// releases anything just granted to it.
     pub fn reserve(&self, bytes: u64) -> Reserve {
         Reserve {
             limit: self.clone(),
@@ -135,7 +140,7 @@ impl MemoryLimit {
         }
     }
 
-    /// Counts bytes whether there is room or not: for what must not wait and may not be refused.
+    /// Reserves `bytes` even beyond the limit, for callers that must neither wait nor fail.
     pub fn force_reserve(&self, bytes: u64) -> Reservation {
         let bytes = bytes.min(LARGEST);
         let before = self.0.state.fetch_add(bytes << SHIFT, Ordering::AcqRel);
@@ -171,7 +176,7 @@ impl Inner {
     }
 
     fn saw(&self, used: u64) {
-        // Most of the time a plain read of a line that rarely changes.
+        // Check with a plain load first, since the peak rarely changes.
         if used > self.peak.load(Ordering::Relaxed) {
             self.peak.fetch_max(used, Ordering::Relaxed);
         }
@@ -185,8 +190,9 @@ impl Inner {
         }
     }
 
-    /// Grants to the front of the queue what fits, and takes the mark away with the last one. The caller holds the
-    /// lock and wakes after it has let go of it: a waker may run anything.
+    /// Grants the requests at the front of the queue that fit, and clears `WAITING` once the queue
+    /// is empty. The caller holds the lock, and must release it before calling the returned wakers,
+    /// which can run arbitrary code.
     fn grant(&self, queue: &mut Queue) -> Vec<Waker> {
         let mut wakers = Vec::new();
         while let Some(first) = queue.waiting.front() {
@@ -229,7 +235,7 @@ fn wake(wakers: Vec<Waker>) {
     }
 }
 
-/// Bytes in use. Dropping it gives them back, exactly once, and wakes who is next.
+/// Reserved bytes. Dropping the reservation releases them exactly once and wakes the next waiter.
 #[must_use = "dropping a reservation gives it back"]
 pub struct Reservation {
     limit: MemoryLimit,
@@ -237,7 +243,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// The reservation's size.
+    /// Returns the number of bytes reserved.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
@@ -262,7 +268,7 @@ enum Place {
     Done,
 }
 
-/// A place in the queue: see [`MemoryLimit::reserve`].
+/// The future returned by [`MemoryLimit::reserve`], which holds a place in the queue.
 #[must_use = "futures do nothing unless polled"]
 pub struct Reserve {
     limit: MemoryLimit,
@@ -291,8 +297,8 @@ impl Future for Reserve {
                         bytes: this.bytes,
                         waker: context.waker().clone(),
                     });
-                    // First the mark, then another look: a release before the mark is seen by this look, one after it
-                    // looks itself.
+                    // Set `WAITING` first, then try to grant again. That attempt sees any earlier
+                    // release, and any later release sees the flag and grants by itself.
                     inner.state.fetch_or(WAITING, Ordering::AcqRel);
                     let wakers = inner.grant(&mut queue);
                     let granted = queue.granted.remove(&ticket);
@@ -344,7 +350,7 @@ impl Drop for Reserve {
         if let Ok(at) = queue.waiting.binary_search_by_key(&ticket, |w| w.ticket) {
             let _gone = queue.waiting.remove(at);
         }
-        // Whoever stood behind a large one may fit now.
+        // The waiters behind the removed request may fit now.
         let wakers = inner.grant(&mut queue);
         drop(queue);
         wake(wakers);

@@ -62,7 +62,7 @@ mod plain {
         let held = limit.try_reserve(50).unwrap();
         let mut large = limit.reserve(80);
         assert!(poll(&mut large, &count).is_none());
-        // There is room for this one, but somebody came first.
+        // This request would fit, but must not overtake the waiting request.
         limit.try_reserve(10).unwrap_err();
         let mut small = limit.reserve(10);
         assert!(poll(&mut small, &count).is_none());
@@ -151,8 +151,9 @@ mod plain {
     }
 
     proptest! {
-        /// Never above the limit but for one that is alone; grants in the order of arrival; nobody sleeps who has been
-        /// granted; nobody waits who would fit; nothing is left at the end.
+        /// Checks that only a lone reservation exceeds the limit, grants are FIFO, every granted
+        /// waiter is woken, no request waits that could be granted, and nothing stays reserved at
+        /// the end.
         #[test]
         fn the_rules_hold_in_every_order(steps in steps()) {
             let limit = MemoryLimit::new(100);
@@ -231,7 +232,8 @@ mod loom_tests {
         }
     }
 
-    /// What a thread of the blocking API does. A wake-up that gets lost is a deadlock, which loom reports.
+    /// Blocks on a reservation as the blocking API does. A lost wakeup is a deadlock, which loom
+    /// reports.
     fn block_on(mut future: Reserve) -> Reservation {
         let bell = Arc::new(Bell(Notify::new()));
         let waker = Waker::from(Arc::clone(&bell));

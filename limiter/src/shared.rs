@@ -1,23 +1,23 @@
-//! The token bucket that all cores share, without a lock: its balance is one atomic moment (see
-//! [`bucket`](crate::bucket)), so every charge is one compare-and-swap and none is lost.
+//! A lock-free token bucket shared by all cores. Its balance is a single atomic timestamp (see
+//! [`bucket`](crate::bucket)), so each charge is one compare-and-swap and none is lost.
 
 use crate::bucket::{balance, cost, full, release_mark, ticks, wait};
 use crate::sync::{AtomicI64, AtomicU64, Ordering};
 
-/// A token bucket shared by all cores. All cores must use one clock.
+/// A token bucket shared by all cores. All cores must use the same clock.
 ///
-/// A charge is rounded up to 1/16 ns of the rate's time, so the long-run rate is below the setting by less than
-/// 0.1 % as long as it admits fewer than 16 million charges a second.
+/// The time that a charge costs is rounded up to 1/16 ns. So the long-run rate is less than 0.1 %
+/// below the setting, as long as there are fewer than 16 million charges per second.
 #[derive(Debug)]
 pub struct SharedBucket {
-    /// Tokens per second; 0: no limit.
+    /// Tokens per second; 0 means no limit.
     rate: AtomicU64,
-    /// When the balance is zero, in ticks.
+    /// The time in ticks at which the balance is zero.
     zero: AtomicI64,
 }
 
 impl SharedBucket {
-    /// A full bucket of `rate` tokens per second; 0: no limit.
+    /// Creates a full bucket that gains `rate` tokens per second; 0 means no limit.
     #[must_use]
     pub fn new(rate: u64, now: u64) -> Self {
         Self {
@@ -26,13 +26,14 @@ impl SharedBucket {
         }
     }
 
-    /// Tokens per second; 0: no limit.
+    /// Returns the rate in tokens per second; 0 means no limit.
     #[must_use]
     pub fn rate(&self) -> u64 {
         self.rate.load(Ordering::Acquire)
     }
 
-    /// Takes `tokens`, whatever is there. True: the balance is zero or less, so whoever consumed has to wait.
+    /// Consumes `tokens`, going into debt if necessary. Returns `true` if the balance is now zero
+    /// or less, so that the caller must wait.
     pub fn consume(&self, now: u64, tokens: u64) -> bool {
         let rate = self.rate();
         if rate == 0 {
@@ -54,14 +55,16 @@ impl SharedBucket {
         }
     }
 
-    /// Whole tokens at `now`; negative: debt; `None`: no limit.
+    /// Returns the balance in whole tokens at `now`, which is negative for debt, or `None` if there
+    /// is no limit.
     #[must_use]
     pub fn balance(&self, now: u64) -> Option<i64> {
         let rate = self.rate();
         (rate > 0).then(|| balance(rate, self.zero.load(Ordering::Acquire), ticks(rate, now)))
     }
 
-    /// Nanoseconds until the balance is max(1, 1 % of the capacity); 0: it is, or there is no limit.
+    /// Returns the nanoseconds until the balance reaches max(1, 1 % of the capacity), or 0 if it
+    /// already has or there is no limit.
     #[must_use]
     pub fn wait(&self, now: u64) -> u64 {
         match self.rate() {
@@ -70,12 +73,13 @@ impl SharedBucket {
         }
     }
 
-    /// Changes the rate (0: no limit). A higher one forgives the debt; a lower one keeps the *time* that the debt
-    /// still takes; a new one starts full. The caller then has every core release its waiters.
+    /// Changes the rate; 0 means no limit. Raising it forgives the debt, lowering it keeps the
+    /// *time* needed to repay the debt, and a newly added limit starts full. The caller must then
+    /// have every core release its waiters.
     pub fn set_rate(&self, now: u64, rate: u64) {
         let before = self.rate.swap(rate, Ordering::AcqRel);
-        // Only ever earlier, so this can race with charges and with other changes without losing a charge that
-        // comes after it.
+        // `zero` is only moved earlier, so racing with charges or other changes cannot lose a later
+        // charge.
         if rate > 0 && before == 0 {
             self.zero
                 .fetch_min(full(ticks(rate, now)), Ordering::AcqRel);
@@ -96,7 +100,7 @@ pub struct SharedRate {
 }
 
 impl SharedRate {
-    /// Limits per second; 0: none.
+    /// Creates a rate limit in messages and bytes per second; 0 means no limit.
     #[must_use]
     pub fn new(now: u64, messages: u64, bytes: u64) -> Self {
         Self {
@@ -105,21 +109,24 @@ impl SharedRate {
         }
     }
 
-    /// Changes the limits (per second; 0: none). The caller then has every core release its waiters.
+    /// Changes the limits per second; 0 means no limit. The caller must then have every core
+    /// release its waiters.
     pub fn set(&self, now: u64, messages: u64, bytes: u64) {
         self.messages.set_rate(now, messages);
         self.bytes.set_rate(now, bytes);
     }
 
-    /// Charges a publish in full. True: a dimension is at zero or less, so the publisher has to wait.
+    /// Charges a publish in full. Returns `true` if either balance is now zero or less, so that the
+    /// publisher must wait.
     pub fn consume(&self, now: u64, messages: u64, bytes: u64) -> bool {
-        // Messages and bytes are charged, whatever the first says.
+        // Charge both buckets, even if the first is already exhausted.
         let by_messages = self.messages.consume(now, messages);
         let by_bytes = self.bytes.consume(now, bytes);
         by_messages || by_bytes
     }
 
-    /// Nanoseconds until publishers may be released: of two dimensions the longer wait. 0: now.
+    /// Returns the nanoseconds until publishers may be released, which is the longer wait of the
+    /// two buckets, or 0 for now.
     #[must_use]
     pub fn wait(&self, now: u64) -> u64 {
         self.messages.wait(now).max(self.bytes.wait(now))

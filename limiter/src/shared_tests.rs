@@ -35,7 +35,7 @@ mod plain {
     }
 
     proptest! {
-        /// One core alone sees the bucket of one owner.
+        /// When used by a single core, the shared bucket behaves like a `TokenBucket`.
         #[test]
         fn agrees_with_the_bucket_of_one_owner(
             rate in 1..2_000_000_u64,
@@ -54,7 +54,8 @@ mod plain {
         }
     }
 
-    /// Eight threads at once, no time passing: every charge counts, and exactly the last ones are told to wait.
+    /// Eight threads charge concurrently while time stands still. Every charge must count, and
+    /// exactly the last charges must be throttled.
     #[test]
     fn concurrent_charges_are_all_made() {
         let bucket = Arc::new(SharedBucket::new(1_000_000, 0));
@@ -68,11 +69,12 @@ mod plain {
             .map(|thread| u64::try_from(thread.join().unwrap()).unwrap())
             .sum();
         assert_eq!(bucket.balance(0), Some(1_000_000 - 8 * 20_000 * 10));
-        // 100,000 charges empty it; the one that does is throttled too.
+        // 100,000 charges empty the bucket, and the charge that empties it is throttled too.
         assert_eq!(throttled, 8 * 20_000 - 100_000 + 1);
     }
 
-    /// Cores that take turns, each waiting as told, for an hour: the rate to 0.1 %.
+    /// Several cores charge in turn for an hour, each waiting as instructed. The throughput must
+    /// match the rate within 0.1 %.
     #[test]
     fn an_hour_of_several_cores_does_not_drift() {
         for (rate, frame) in [(500, 1), (333, 7), (70_001, 600)] {
@@ -124,7 +126,7 @@ mod loom_models {
                 throttled += usize::from(other.join().unwrap());
             }
             assert_eq!(bucket.balance(0), Some(-6));
-            // 4 + 5 leave one token; any other two are too much already.
+            // The charges 4 and 5 leave one token, and any other two charges exhaust the bucket.
             assert!((1..=2).contains(&throttled), "{throttled}");
         });
     }
@@ -156,7 +158,8 @@ mod loom_models {
             };
             bucket.consume(0, 10);
             other.join().unwrap();
-            // Before the change: forgiven. After it: charged, on top of what the change left.
+            // A charge before the rate change is forgiven. A charge after it is subtracted from the
+            // balance that the change left.
             let free = 1;
             let balance = bucket.balance(0).unwrap();
             assert!(

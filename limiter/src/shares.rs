@@ -1,34 +1,37 @@
-//! Shares of a common pool: one owner may take much of it, but not the part that the others need.
+//! Fair shares of a common pool. One owner may take most of the pool, but not the reserve that the
+//! other owners need.
 
 use std::collections::BTreeMap;
 
 use crate::account::Owner;
 
-/// A small owner holds at most one part in this many of what is free.
+/// An owner counts as small if it would hold at most `1 / SMALL_PARTS` of the free amount.
 const SMALL_PARTS: u64 = 4;
 
-/// Whether an owner that holds `held` may take `amount` of a reserve of which `free` is left.
+/// Returns whether an owner that holds `held` may take `amount` from a reserve of which `free`
+/// remains.
 ///
-/// This is the dynamic threshold of Choudhury and Hahne: the bound of each owner falls as the reserve fills, so some
-/// of it is left for the next newcomer.
+/// This is the dynamic threshold of Choudhury and Hahne. Each owner's bound falls as the reserve
+/// fills, so some of it remains for the next owner.
 pub(crate) fn is_small(held: u64, amount: u64, free: u64) -> bool {
     held.saturating_add(amount) <= free.div_ceil(SMALL_PARTS)
 }
 
-/// What each owner holds of a pool, in any unit.
+/// Tracks how much of a pool each owner holds, in any unit.
 ///
-/// Anybody may take until the *common* part is used up. The *reserve* on top of it is for owners that hold little.
+/// Any owner may take from the *common* part until it is used up. The additional *reserve* is only
+/// for owners that hold little.
 #[derive(Debug, Clone)]
 pub struct Shares<O> {
     common: u64,
     reserve: u64,
     total: u64,
-    /// Only owners that hold something.
+    /// The amount held by each owner. Owners that hold nothing have no entry.
     held: BTreeMap<O, u64>,
 }
 
 impl<O: Ord + Clone> Shares<O> {
-    /// An empty pool of `common + reserve`.
+    /// Creates an unused pool of size `common + reserve`.
     #[must_use]
     pub const fn new(common: u64, reserve: u64) -> Self {
         Self {
@@ -39,12 +42,13 @@ impl<O: Ord + Clone> Shares<O> {
         }
     }
 
-    /// Changes the size. Owners keep what they hold.
+    /// Changes the pool's size. Owners keep what they hold.
     pub fn set_size(&mut self, common: u64, reserve: u64) {
         (self.common, self.reserve) = (common, reserve);
     }
 
-    /// Whether `owner` may take `amount` more. An owner that holds nothing may take whatever is free.
+    /// Returns whether `owner` may take `amount` more. An owner that holds nothing may take all
+    /// that is free.
     #[must_use]
     pub fn allows(&self, owner: &O, amount: u64) -> bool {
         if self.total.saturating_add(amount) <= self.common {
@@ -68,7 +72,7 @@ impl<O: Ord + Clone> Shares<O> {
         is_allowed
     }
 
-    /// Takes `amount` even beyond the pool's size, as for what was stored earlier.
+    /// Takes `amount` even beyond the pool's size, for example for state loaded from storage.
     pub fn take(&mut self, owner: &O, amount: u64) {
         self.total += amount;
         if let Some(held) = self.held.get_mut(owner) {
@@ -78,7 +82,7 @@ impl<O: Ord + Clone> Shares<O> {
         }
     }
 
-    /// Returns `amount` of what `owner` has taken.
+    /// Releases `amount` of what `owner` has taken.
     pub fn give_back(&mut self, owner: &O, amount: u64) {
         debug_assert!(amount <= self.held_by(owner), "more than was taken");
         let Some(held) = self.held.get_mut(owner) else {
@@ -92,25 +96,26 @@ impl<O: Ord + Clone> Shares<O> {
         }
     }
 
-    /// What `owner` holds.
+    /// Returns the amount that `owner` holds.
     #[must_use]
     pub fn held_by(&self, owner: &O) -> u64 {
         self.held.get(owner).copied().unwrap_or(0)
     }
 
-    /// What all owners hold.
+    /// Returns the total amount that all owners hold.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.total
     }
 
-    /// The owners that hold something, in order, with their amounts.
+    /// Iterates in order over the owners that hold something, with their amounts.
     pub fn iter(&self) -> impl Iterator<Item = (&O, u64)> {
         self.held.iter().map(|(owner, held)| (owner, *held))
     }
 }
 
-/// [`Shares`] of a pool with a constant bound. The reserve is a quarter on top.
+/// [`Shares`] of a pool whose common part has a constant size. The reserve is an additional
+/// quarter.
 #[derive(Debug, Clone)]
 pub struct FixedShares<const COMMON: usize>(Shares<Owner>);
 
@@ -137,7 +142,7 @@ impl<const COMMON: usize> FixedShares<COMMON> {
         self.0.give_back(&owner, amount as u64);
     }
 
-    /// What all owners hold.
+    /// Returns the total amount that all owners hold.
     #[must_use]
     pub fn total(&self) -> usize {
         usize::try_from(self.0.total()).unwrap_or(usize::MAX)

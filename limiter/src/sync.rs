@@ -1,4 +1,5 @@
-//! The atomics and the one lock: loom's when a model runs, the standard library's otherwise.
+//! The atomics and the mutex, taken from loom in model tests and from the standard library
+//! otherwise.
 
 #[cfg(loom)]
 pub(crate) use loom::sync::{

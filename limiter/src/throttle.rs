@@ -1,38 +1,48 @@
-//! Why one connection waits. Every reason is a *count*: a hold is undone by its own release and by no other,
-//! so a late release of an old hold can never clear a newer one.
+//! Tracks why one connection is paused. Each reason has a *count* of holds, and each hold is undone
+//! only by its own release. So the late release of an old hold can never clear a newer one.
 
-/// A reason for which a connection is held.
+/// A reason for which a connection is paused (held).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Reason {
-    /// Inbound frames retain too much memory. Re-entrant (the limit, the fair share and the admission of a partial
-    /// frame hold separately). Set and cleared by the connection's core when it reads the state of the memory
-    /// limiter. `maxMessagePublishBufferSizeInMB`, `inProgressRequestFrameMemoryLimitEnabled`, `--memory-fairness`.
+    /// Inbound frames retain too much memory. Several holds are possible: for the limit, for the
+    /// fair share, and for the admission of a partial frame. The connection's core sets and clears
+    /// them when it reads the memory limiter's state. Settings: `maxMessagePublishBufferSizeInMB`,
+    /// `inProgressRequestFrameMemoryLimitEnabled`, `--memory-fairness`.
     Memory,
-    /// The connection has as many unanswered publishes as it may. One hold. Set when a publish reaches the
-    /// setting, cleared when receipts bring it to half. `maxPendingPublishRequestsPerConnection`.
+    /// The connection has reached its limit of publishes without a receipt. This single hold is
+    /// cleared when receipts bring the number down to half. Setting:
+    /// `maxPendingPublishRequestsPerConnection`.
     PendingRequests,
-    /// The core's unanswered publishes hold more bytes than the core's share. One hold. Set on every connection of
-    /// the core when the sum passes the share, cleared at half of it. `maxMessagePublishBufferSizeInMB`.
+    /// The core's publishes without a receipt exceed the core's share of bytes. This single hold is
+    /// set on all connections of the core, and is cleared at half of the share. Setting:
+    /// `maxMessagePublishBufferSizeInMB`.
     PendingBytes,
-    /// A topic's publish rate is in debt. Re-entrant (several topics may hold one connection). Set by a publish,
-    /// cleared by the ticket of that topic's [`RateLimiter`](crate::RateLimiter). Publish-rate policies of the
-    /// topic and its namespace, `maxPublishRatePerTopicInMessages`, `maxPublishRatePerTopicInBytes`.
+    /// A topic's publish rate limit is exceeded. Several topics may hold one connection. A publish
+    /// sets the hold, and the ticket from that topic's [`RateLimiter`](crate::RateLimiter) clears
+    /// it. Settings: the publish rate policies of the topic and its namespace,
+    /// `maxPublishRatePerTopicInMessages`, `maxPublishRatePerTopicInBytes`.
     TopicRate,
-    /// The broker's publish rate is in debt. Re-entrant like `TopicRate`: a publish and its ticket pair up.
+    /// The broker's publish rate limit is exceeded. As with `TopicRate`, several holds are
+    /// possible, each cleared by its own ticket. Settings:
     /// `brokerPublisherThrottlingMaxMessageRate`, `brokerPublisherThrottlingMaxByteRate`.
     BrokerRate,
-    /// The publish rate of a resource group is in debt. Re-entrant (several groups). Set by a publish, cleared by
-    /// its ticket. The group's `publishRateInMsgs` and `publishRateInBytes`.
+    /// A resource group's publish rate limit is exceeded. Several groups may hold one connection. A
+    /// publish sets the hold, and its ticket clears it. Settings: the group's `publishRateInMsgs`
+    /// and `publishRateInBytes`.
     ResourceGroupRate,
-    /// The client does not read what was sent to it. One hold. Set when its outbound bytes pass the high mark,
-    /// cleared at the low one. `pulsarChannelPauseReceivingRequestsIfUnwritable`, `pulsarChannelWriteBufferHighWaterMark`.
+    /// The client is not reading its output. This single hold is set when the outbound bytes exceed
+    /// the high watermark, and cleared at the low watermark. Settings:
+    /// `pulsarChannelPauseReceivingRequestsIfUnwritable`, `pulsarChannelWriteBufferHighWaterMark`.
     OutboundFull,
-    /// The client has begun to read again a moment ago and is served slowly. Re-entrant. Set when `OutboundFull`
-    /// clears or by its rate, cleared by a timer. `pulsarChannelPauseReceivingCooldownMs`.
+    /// The client has recently resumed reading, and its requests are rate-limited during a
+    /// cooldown. Several holds are possible. A hold is set when `OutboundFull` clears or the
+    /// cooldown rate is exceeded, and a timer clears it. Setting:
+    /// `pulsarChannelPauseReceivingCooldownMs`.
     OutboundCooldown,
-    /// A publish to a topic of another core has not been charged to that topic's rates yet. Re-entrant. Set by the
-    /// publish, cleared when that core has charged it, which takes one round trip between two cores. No setting.
+    /// A publish to a topic on another core has not yet been charged to that topic's rate limits.
+    /// Several holds are possible. The publish sets the hold, and it is cleared after one round
+    /// trip to the other core. There is no setting.
     PublishCharge,
 }
 
@@ -50,7 +60,7 @@ impl Reason {
         Self::PublishCharge,
     ];
 
-    /// The reason's name in metrics.
+    /// Returns the reason's name in metrics.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -76,39 +86,39 @@ const CHARGE: u16 = Reason::PublishCharge.bit();
 const RATES: u16 =
     Reason::TopicRate.bit() | Reason::BrokerRate.bit() | Reason::ResourceGroupRate.bit() | CHARGE;
 
-/// How often connections began to be held and were let go, since the start: plain data of one core, which only grows and
-/// changes only when a connection does. What has begun and not ended holds now.
+/// One core's monotonic counters of how often its connections were paused and resumed, in total and
+/// per reason. The difference between the two is the number of connections currently paused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HoldCounts {
     holds: [u64; Reason::ALL.len()],
     releases: [u64; Reason::ALL.len()],
-    /// Times a connection that nothing held began to be held. A publish's way to another core and back
-    /// ([`Reason::PublishCharge`]) alone is no hold in this sense.
+    /// Number of times that an unpaused connection was paused. A [`Reason::PublishCharge`] hold
+    /// alone does not count as a pause.
     pub paused: u64,
-    /// Times a connection stopped being held for any reason, its end included.
+    /// Number of times that a paused connection was resumed or closed.
     pub resumed: u64,
 }
 
 impl HoldCounts {
-    /// Times a connection that was not held for `reason` began to be.
+    /// Returns how often a connection started being held for `reason`.
     #[must_use]
     pub fn holds(&self, reason: Reason) -> u64 {
         self.holds.get(reason as usize).copied().unwrap_or(0)
     }
 
-    /// Times a connection was held for `reason` no longer, its end included.
+    /// Returns how often a connection stopped being held for `reason`, including by being closed.
     #[must_use]
     pub fn releases(&self, reason: Reason) -> u64 {
         self.releases.get(reason as usize).copied().unwrap_or(0)
     }
 
-    /// Connections that are held for `reason` now.
+    /// Returns the number of connections currently held for `reason`.
     #[must_use]
     pub fn held(&self, reason: Reason) -> u64 {
         self.holds(reason) - self.releases(reason)
     }
 
-    /// Connections that are paused now, for whatever reasons.
+    /// Returns the number of connections currently paused for any reason.
     #[must_use]
     pub fn paused_now(&self) -> u64 {
         self.paused - self.resumed
@@ -124,34 +134,36 @@ impl HoldCounts {
     }
 }
 
-/// What a release has made possible that was not possible before it.
+/// The operations that releasing a hold has newly allowed on a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Released {
-    /// The socket may be read again.
+    /// Whether the socket may be read again.
     pub reads_free: bool,
-    /// Decoded frames that wait may be handed on again; memory may still stop the reads.
+    /// Whether queued decoded frames may be processed again. Memory pressure may still block socket
+    /// reads.
     pub delivery_free: bool,
-    /// The connection is no longer held for this reason.
+    /// Whether the connection is no longer held for the released reason.
     pub reason_free: bool,
 }
 
-/// The holds of one connection. Plain data of the core that owns the connection.
+/// The holds that pause one connection. Only the core that owns the connection accesses it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Throttle {
-    /// Bit of every reason whose count is not zero.
+    /// A bitmask of the reasons whose hold count is not zero.
     held: u16,
     counts: [u32; Reason::ALL.len()],
 }
 
 impl Throttle {
-    /// A connection that nothing holds.
+    /// Creates the state of a connection without holds.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Holds the connection once more for `reason`. True: it was not held for it before, which `counts` takes note of.
+    /// Adds a hold for `reason`. Returns `true`, and updates `counts`, if it is the first hold for
+    /// that reason.
     pub fn hold(&mut self, reason: Reason, counts: &mut HoldCounts) -> bool {
         let (before, first) = (self.held, !self.is_held(reason));
         if let Some(count) = self.counts.get_mut(reason as usize) {
@@ -167,8 +179,8 @@ impl Throttle {
         first
     }
 
-    /// Undoes one hold; `counts` takes note if it was the last for `reason`. A release without a hold changes nothing (and is a fault of
-    /// the caller, which debug builds report).
+    /// Removes one hold for `reason`, and updates `counts` if it was the last. A release without a
+    /// hold changes nothing, and is a caller bug that debug builds report.
     pub fn release(&mut self, reason: Reason, counts: &mut HoldCounts) -> Released {
         debug_assert!(
             self.is_held(reason),
@@ -197,13 +209,13 @@ impl Throttle {
         }
     }
 
-    /// The connection is gone: whatever held it ends with it.
+    /// Removes all holds of a closed connection.
     pub fn end(&mut self, counts: &mut HoldCounts) {
         self.count_out(counts);
         *self = Self::default();
     }
 
-    /// The connection enters the core that has these counts: its holds begin there.
+    /// Adds the connection's holds to the `counts` of a core that it moves to.
     pub fn count_in(&self, counts: &mut HoldCounts) {
         for reason in self.reasons() {
             if let Some(holds) = counts.holds.get_mut(reason as usize) {
@@ -213,7 +225,7 @@ impl Throttle {
         counts.note(0, self.held);
     }
 
-    /// The connection leaves the core that has these counts: its holds end there.
+    /// Counts the connection's holds as released in the `counts` of a core that it leaves.
     pub fn count_out(&self, counts: &mut HoldCounts) {
         for reason in self.reasons() {
             if let Some(releases) = counts.releases.get_mut(reason as usize) {
@@ -223,50 +235,52 @@ impl Throttle {
         counts.note(self.held, 0);
     }
 
-    /// Whether the socket may be read: nothing holds.
+    /// Returns whether the socket may be read, which requires that there are no holds.
     #[must_use]
     pub fn may_read(&self) -> bool {
         self.held == 0
     }
 
-    /// Whether a decoded frame may be handed on: nothing but memory holds. To be asked again after every frame.
+    /// Returns whether a decoded frame may be processed, which requires that there are no holds
+    /// except for memory. Check again after every frame.
     #[must_use]
     pub fn may_deliver(&self) -> bool {
         self.held & !MEMORY == 0
     }
 
-    /// Whether an incomplete frame may be read to its end although reads are stopped: memory alone holds.
+    /// Returns whether a partially received frame may be read to its end although reads are paused.
+    /// This is the case if memory is the only reason.
     #[must_use]
     pub fn may_continue(&self) -> bool {
         self.held == MEMORY
     }
 
-    /// Whether rates hold the connection, and nothing else does.
+    /// Returns whether the connection is held by rate limits and by nothing else.
     #[must_use]
     pub fn only_rate(&self) -> bool {
         self.held & RATES != 0 && self.held & !RATES == 0
     }
 
-    /// Whether a decoded PING, PONG, FLOW, ACK or CLOSE may be handed on, past publishes that wait: nothing but
-    /// rates and memory holds.
+    /// Returns whether a decoded PING, PONG, FLOW, ACK or CLOSE may overtake the waiting publishes.
+    /// This requires that there are no holds except for rate limits and memory.
     #[must_use]
     pub fn may_serve_control(&self) -> bool {
         self.held & !(RATES | MEMORY) == 0
     }
 
-    /// Whether the connection is held for `reason`.
+    /// Returns whether the connection is held for `reason`.
     #[must_use]
     pub fn is_held(&self, reason: Reason) -> bool {
         self.held & reason.bit() != 0
     }
 
-    /// How many holds there are for `reason`.
+    /// Returns the number of holds for `reason`.
     #[must_use]
     pub fn holds(&self, reason: Reason) -> u32 {
         self.counts.get(reason as usize).copied().unwrap_or(0)
     }
 
-    /// The reasons that hold now.
+    /// Iterates over the reasons for which the connection is currently held.
     pub fn reasons(&self) -> impl Iterator<Item = Reason> + '_ {
         Reason::ALL
             .into_iter()
@@ -274,21 +288,22 @@ impl Throttle {
     }
 }
 
-/// One hold that follows a state: for a source that only knows on and off, such as the memory limiter. However
-/// often the state is applied, there is at most one hold of this latch.
+/// Maps an on/off state, such as the memory limiter's, to a single hold on a connection. However
+/// often the state is applied, the latch has at most one hold.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Latch {
     on: bool,
 }
 
 impl Latch {
-    /// Whether the latch holds.
+    /// Returns whether the latch currently has its hold.
     #[must_use]
     pub fn is_on(self) -> bool {
         self.on
     }
 
-    /// Makes the hold of this latch what `on` says. What that freed is in the answer.
+    /// Adds or releases this latch's hold according to `on`. Returns the operations that a release
+    /// has allowed.
     pub fn set(
         &mut self,
         throttle: &mut Throttle,

@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 
-/// The rules as the design says them, over a list of holds.
+/// A reference implementation of the throttling rules over a plain list of holds.
 struct Model(Vec<Reason>);
 
 impl Model {
@@ -81,7 +81,7 @@ fn a_late_release_of_an_old_burst_leaves_a_newer_hold() {
     for reason in Reason::ALL {
         let (mut throttle, mut counts) = (Throttle::new(), HoldCounts::default());
         throttle.hold(reason, &mut counts);
-        // The newer burst holds before the release of the older one arrives.
+        // A newer burst adds its hold before the release of the older hold arrives.
         assert!(!throttle.hold(reason, &mut counts));
         assert_eq!(throttle.release(reason, &mut counts), Released::default());
         assert!(!throttle.may_read(), "{}", reason.name());
@@ -99,7 +99,7 @@ fn both_release_orders_of_every_pair() {
             throttle.hold(second, &mut counts);
             let one = throttle.release(first, &mut counts);
             assert!(!one.reads_free && !throttle.may_read());
-            // The queue drains as soon as memory alone is left.
+            // Queued frames may be processed as soon as memory is the only remaining reason.
             assert_eq!(
                 one.delivery_free,
                 second == Reason::Memory && first != Reason::Memory
@@ -116,7 +116,7 @@ fn memory_alone_drains_the_queue_and_ends_a_frame() {
     let (mut throttle, mut counts) = (Throttle::new(), HoldCounts::default());
     throttle.hold(Reason::Memory, &mut counts);
     assert!(throttle.may_deliver() && throttle.may_continue() && !throttle.may_read());
-    // Throttled again in mid-drain.
+    // A rate limit adds a hold while the queued frames are being processed.
     throttle.hold(Reason::TopicRate, &mut counts);
     assert!(!throttle.may_deliver() && !throttle.may_continue());
     assert!(throttle.may_serve_control() && !throttle.only_rate());
@@ -190,7 +190,7 @@ fn a_publish_on_its_way_to_another_core_is_no_pause() {
     throttle.hold(Reason::PublishCharge, &mut counts);
     assert!(!throttle.may_deliver() && throttle.only_rate());
     assert_eq!((counts.paused, counts.holds(Reason::PublishCharge)), (0, 1));
-    // The topic's rate holds before the charge is over.
+    // The topic's rate limit adds its hold before the `PublishCharge` hold is released.
     throttle.hold(Reason::TopicRate, &mut counts);
     let _ = throttle.release(Reason::PublishCharge, &mut counts);
     assert_eq!((counts.paused, counts.resumed), (1, 0));

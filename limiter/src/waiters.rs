@@ -1,6 +1,7 @@
-//! Connections that wait for a rate. Each hold has one ticket, and the ticket is what undoes it: the queue gives
-//! it out when the connection begins to wait and once more when it may go on. A connection that is already
-//! waiting gets no second ticket, so several frames over the limit leave one release behind, not many.
+//! The queue of connections that are paused (held) by a publish rate limit. Each hold has one
+//! ticket, which the queue returns once when the connection starts waiting and again when it may
+//! resume. A connection that is already waiting gets no second ticket, so several frames over the
+//! limit need only one release.
 
 use crate::bucket::{Pace, PublishRate};
 use crate::shared::SharedRate;
@@ -8,26 +9,28 @@ use std::collections::BTreeMap;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
-/// Pairs one hold of a connection with its one release. Not copied: it exists at most twice, as the order to hold
-/// and as the order to release.
+/// Pairs one hold of a connection with its release. It cannot be cloned, and exists at most twice:
+/// as the instruction to hold and as the instruction to release.
 #[derive(Debug, PartialEq, Eq, Hash)]
 #[must_use = "a hold without its release never ends"]
 pub struct HoldTicket(u64);
 
 impl HoldTicket {
-    /// The number both orders carry; unique within its queue.
+    /// Returns the ticket's number, which the hold and its release share. It is unique within its
+    /// queue.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.0
     }
 }
 
-/// Waiting connections, first come, first released. At most one place for each connection.
+/// A FIFO queue of waiting connections, with at most one entry per connection.
 #[derive(Debug)]
 pub struct Waiters<C> {
-    /// Each connection with the number of its ticket, by position in the queue.
+    /// Each waiting connection with its ticket number, keyed by queue position.
     by_ticket: BTreeMap<u64, (C, u64)>,
-    /// The position of each connection: the number of its ticket, unless the connection was moved to the end.
+    /// The queue position of each connection. It equals the ticket number, unless the connection
+    /// was moved to the end.
     by_connection: BTreeMap<C, u64>,
     next: u64,
 }
@@ -43,13 +46,14 @@ impl<C> Default for Waiters<C> {
 }
 
 impl<C: Copy + Ord> Waiters<C> {
-    /// Nobody waits.
+    /// Creates an empty queue.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Puts `connection` at the end. The ticket says: hold it once. `None`: it already waits here, its hold stands.
+    /// Appends `connection` and returns a ticket, for which the caller must add one hold. Returns
+    /// `None` if the connection is already waiting.
     pub fn hold(&mut self, connection: C) -> Option<HoldTicket> {
         if self.is_waiting(connection) {
             return None;
@@ -61,21 +65,23 @@ impl<C: Copy + Ord> Waiters<C> {
         Some(HoldTicket(number))
     }
 
-    /// Takes the first out. The ticket says: release it once.
+    /// Removes the first connection and returns it with its ticket, for which the caller must
+    /// release one hold.
     pub fn release(&mut self) -> Option<(C, HoldTicket)> {
         let (_, (connection, number)) = self.by_ticket.pop_first()?;
         self.by_connection.remove(&connection);
         Some((connection, HoldTicket(number)))
     }
 
-    /// Forgets a connection that was closed, or whose last producer here was. The ticket, if it waited, releases it.
+    /// Removes a connection that was closed, or whose last producer under this limit was closed. If
+    /// it was waiting, returns the ticket that releases its hold.
     pub fn remove(&mut self, connection: C) -> Option<HoldTicket> {
         let position = self.by_connection.remove(&connection)?;
         let (_, number) = self.by_ticket.remove(&position)?;
         Some(HoldTicket(number))
     }
 
-    /// Moves `connection`, if it waits, to the end of the queue. It keeps its ticket.
+    /// Moves `connection` to the end of the queue, if it is waiting. It keeps its ticket.
     fn move_to_end(&mut self, connection: C) {
         if let Some(HoldTicket(number)) = self.remove(connection) {
             self.by_ticket.insert(self.next, (connection, number));
@@ -84,43 +90,45 @@ impl<C: Copy + Ord> Waiters<C> {
         }
     }
 
-    /// Whether `connection` waits.
+    /// Returns whether `connection` is waiting.
     #[must_use]
     pub fn is_waiting(&self, connection: C) -> bool {
         self.by_connection.contains_key(&connection)
     }
 
-    /// How many wait.
+    /// Returns the number of waiting connections.
     #[must_use]
     pub fn len(&self) -> usize {
         self.by_ticket.len()
     }
 
-    /// Whether nobody waits.
+    /// Returns whether no connection is waiting.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.by_ticket.is_empty()
     }
 }
 
-/// A rate and the connections that wait for it, on one core. For the broker-wide rate each core has one of these,
-/// over the same [`SharedRate`].
+/// A publish rate limit and the connections that wait for it on one core. For the broker-wide rate,
+/// each core has its own limiter over the same [`SharedRate`].
 #[derive(Debug)]
 pub struct RateLimiter<P, C> {
     pace: P,
     waiters: Waiters<C>,
-    /// Connections released since the last hold.
+    /// Number of connections released since the last hold.
     released: usize,
-    /// The connection that used up the balance after several were released together.
+    /// The connection that exhausted the token balance after several connections were released
+    /// together.
     spender: Option<C>,
 }
 
-// The bounds of the released API. The automatic impls would ask more of `C`, because of `spender`.
+// These impls keep the bounds of the released API. The automatic impls would require more of `C`,
+// because of `spender`.
 impl<P: Unpin, C> Unpin for RateLimiter<P, C> {}
 impl<P: UnwindSafe, C: RefUnwindSafe> UnwindSafe for RateLimiter<P, C> {}
 
 impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
-    /// Nobody waits for `pace`.
+    /// Creates a limiter for the rate `pace`, with no waiting connections.
     #[must_use]
     pub fn new(pace: P) -> Self {
         Self {
@@ -131,8 +139,9 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
         }
     }
 
-    /// Charges a publish of `connection` in full. With a ticket: hold the connection once for this limiter, and see
-    /// to it that [`release`](Self::release) is asked in [`wait`](Self::wait) nanoseconds. The publish goes on.
+    /// Charges a publish of `connection` in full. The publish always proceeds. If a ticket is
+    /// returned, the caller must add one hold to the connection, and call
+    /// [`release`](Self::release) after [`wait`](Self::wait) nanoseconds.
     pub fn charge(
         &mut self,
         now: u64,
@@ -150,12 +159,13 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
         Some(ticket)
     }
 
-    /// The next connection that may go on, if the balance suffices. The caller releases it, lets it hand on what it
-    /// has queued, which may charge again, and then asks once more: so a rate is shared fairly.
+    /// Returns the next connection that may resume, if the token balance suffices. The caller
+    /// releases it, processes its queued frames (which may charge again), and then calls this
+    /// method again. This shares the rate fairly.
     ///
-    /// A caller may also release several connections before any of them publishes. The first then uses up the balance
-    /// and is held first, and the others get one publish each. So that it does not lead every round, that connection
-    /// moves to the end of the queue.
+    /// A caller may also release several connections before any of them publishes. The first then
+    /// exhausts the balance and is held first, and the others get only one publish each. That
+    /// connection is moved to the end of the queue, so that it is not always first.
     pub fn release(&mut self, now: u64) -> Option<(C, HoldTicket)> {
         if self.waiters.is_empty() || self.pace.wait(now) > 0 {
             return None;
@@ -167,24 +177,26 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
         self.waiters.release()
     }
 
-    /// Nanoseconds until [`release`](Self::release) has something to give; `None`: nobody waits.
+    /// Returns the nanoseconds until [`release`](Self::release) can return a connection, or `None`
+    /// if no connection is waiting.
     #[must_use]
     pub fn wait(&self, now: u64) -> Option<u64> {
         (!self.waiters.is_empty()).then(|| self.pace.wait(now))
     }
 
-    /// Forgets a connection that was closed, or whose last producer here was. The ticket, if it waited, releases it.
+    /// Removes a connection that was closed, or whose last producer under this limit was closed. If
+    /// it was waiting, returns the ticket that releases its hold.
     pub fn remove(&mut self, connection: C) -> Option<HoldTicket> {
         self.waiters.remove(connection)
     }
 
-    /// The rate.
+    /// Returns the underlying rate limit.
     #[must_use]
     pub fn pace(&self) -> &P {
         &self.pace
     }
 
-    /// Who waits.
+    /// Returns the queue of waiting connections.
     #[must_use]
     pub fn waiters(&self) -> &Waiters<C> {
         &self.waiters
@@ -192,16 +204,17 @@ impl<P: Pace, C: Copy + Ord> RateLimiter<P, C> {
 }
 
 impl<C: Copy + Ord> RateLimiter<PublishRate, C> {
-    /// Changes the limits (per second; 0: none). The caller then asks [`release`](Self::release) until it has
-    /// nothing to give, and sets its timer anew from [`wait`](Self::wait).
+    /// Changes the limits per second; 0 means no limit. The caller must then call
+    /// [`release`](Self::release) until it returns `None`, and reset its timer from
+    /// [`wait`](Self::wait).
     pub fn set(&mut self, now: u64, messages: u64, bytes: u64) {
         self.pace.set(now, messages, bytes);
     }
 }
 
 impl<C: Copy + Ord> RateLimiter<Arc<SharedRate>, C> {
-    /// The rate that all cores share. After it was changed every core asks [`release`](Self::release) until it has
-    /// nothing to give.
+    /// Returns the rate limit that all cores share. After it is changed, every core must call
+    /// [`release`](Self::release) until it returns `None`.
     #[must_use]
     pub fn shared(&self) -> &Arc<SharedRate> {
         &self.pace

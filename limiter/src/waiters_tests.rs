@@ -9,8 +9,8 @@ fn limiter(messages: u64) -> RateLimiter<PublishRate, u32> {
     RateLimiter::new(PublishRate::new(0, messages, 0))
 }
 
-/// Ten tokens a second; one read brings two frames of 20; the release of that burst is delayed until a new frame
-/// has put the connection into debt again.
+/// At ten tokens per second, one read brings two frames of 20 messages. The release for that burst
+/// is delayed until a new frame has put the connection into debt again.
 #[test]
 fn a_delayed_release_of_an_old_burst_leaves_the_connection_held_while_it_is_in_debt() {
     let mut limiter = limiter(10);
@@ -25,18 +25,19 @@ fn a_delayed_release_of_an_old_burst_leaves_the_connection_held_while_it_is_in_d
     assert_eq!(limiter.pace().messages.as_ref().unwrap().balance(0), -30);
     assert_eq!(limiter.waiters().len(), 1);
 
-    // Replenished: -30 to 1 takes 3.1 s.
+    // Refilling the balance from -30 to 1 takes 3.1 s.
     assert_eq!(limiter.wait(0), Some(3_100_000_000));
     assert_eq!(limiter.release(3_099_999_999), None);
     let now = 3_100_000_000;
     let (connection, late) = limiter.release(now).unwrap();
     assert_eq!((connection, limiter.release(now)), (1, None));
 
-    // The order to release is still on its way when a frame that was read before is charged: a second hold.
+    // While the release is still in flight, an already read frame is charged and adds a second
+    // hold.
     let newer = limiter.charge(now, 1, 20, 0).unwrap();
     assert_ne!(newer, late);
     throttle.hold(Reason::BrokerRate, &mut HoldCounts::default());
-    // Now the old order arrives.
+    // Now the delayed release of the first hold arrives.
     assert!(
         !throttle
             .release(Reason::BrokerRate, &mut HoldCounts::default())
@@ -44,7 +45,7 @@ fn a_delayed_release_of_an_old_burst_leaves_the_connection_held_while_it_is_in_d
     );
     assert!(throttle.is_held(Reason::BrokerRate) && !throttle.may_read());
     assert_eq!(limiter.pace().messages.as_ref().unwrap().balance(now), -19);
-    // And the newer hold ends by its own, when the debt is paid.
+    // The newer hold is released by its own ticket, once the debt is repaid.
     let now = now + limiter.wait(now).unwrap();
     let (_, own) = limiter.release(now).unwrap();
     assert_eq!(own, newer);
@@ -84,7 +85,8 @@ fn the_order_in_which_releases_arrive_does_not_matter() {
     );
 }
 
-/// Five producers, each 600 messages in one frame, then one message a time: 3,005 in all, and every one charged.
+/// Five producers each send 600 messages in one frame and then one more message. All 3,005 messages
+/// must be charged.
 #[test]
 fn bursts_of_five_producers_are_charged_in_full() {
     let mut limiter = limiter(600);
@@ -101,7 +103,7 @@ fn bursts_of_five_producers_are_charged_in_full() {
         limiter.pace().messages.as_ref().unwrap().balance(0),
         600 - 3_000
     );
-    // No producer goes on while there is debt, and each does once it is paid.
+    // No producer resumes while there is debt, and all resume once it is repaid.
     let mut now = 0;
     while now < 4 * SECOND {
         assert_eq!(limiter.release(now), None);
@@ -132,7 +134,7 @@ fn a_rate_is_shared_by_turns() {
         assert!(limiter.charge(0, connection, 10, 0).is_some());
     }
     let mut now = 0;
-    // Everyone released sends a frame that empties the bucket again.
+    // Every released connection sends a frame that empties the bucket again.
     while now < 400 * SECOND {
         now += limiter.wait(now).unwrap();
         while let Some((connection, _ticket)) = limiter.release(now) {
@@ -227,15 +229,16 @@ fn the_shared_rate_has_waiters_on_every_core() {
 }
 
 proptest! {
-    /// Holds and releases arrive at the connections after any delay and in any order among connections; connections
-    /// close while they wait. Whoever waits is held, nobody else is held in the end, and no ticket leaks.
+    /// Holds and releases reach the connections with arbitrary delays and order, and connections
+    /// may close while waiting. Every waiting connection must be held, no other connection may be
+    /// held at the end, and no ticket may leak.
     #[test]
     fn tickets_pair_holds_and_releases(
         steps in prop::collection::vec((0..4_u8, 0..6_u32, 0..400_000_000_u64, 0..12_u64), 1..200)
     ) {
         let mut limiter = limiter(20);
         let mut open: BTreeMap<u32, Throttle> = (0..6).map(|connection| (connection, Throttle::new())).collect();
-        // Orders to release that are under way.
+        // The releases that are still in flight to their connections.
         let mut under_way: Vec<u32> = Vec::new();
         let mut now = 0;
         for (kind, connection, elapsed, messages) in steps {

@@ -1,41 +1,47 @@
-//! Strings of any bytes, beside the fields that have them as text.
+//! Preserves the original bytes of strings that are not valid UTF-8.
 //!
-//! To proto2 a string is bytes, and clients of C++ and Go send what their users give them. The fields of the generated types are text all the same, for
-//! nearly every string is. Where one is not, [`Exact`] stands in the message beside its fields.
+//! In proto2 a string is just bytes, and the C++ and Go clients send whatever their users provide.
+//! The generated types still use `String` fields, because nearly all strings are valid UTF-8. If
+//! one is not, the message also carries an [`Exact`] with the original bytes.
 
 use bytes::{Buf, BufMut, Bytes};
 use prost::DecodeError;
 use prost::encoding::{self, DecodeContext, WireType};
 
-/// Strings as they are on the wire. What a message has no field for is empty.
+/// The raw bytes of a message's strings, as on the wire. Fields that the message type lacks are
+/// empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Strings {
-    /// `producer_name`.
+    /// The raw bytes of `producer_name`.
     pub producer_name: Option<Bytes>,
-    /// `partition_key`.
+    /// The raw bytes of `partition_key`.
     pub partition_key: Option<Bytes>,
-    /// Names and values of `properties`.
+    /// The raw names and values of `properties`.
     pub properties: Vec<(Bytes, Bytes)>,
 }
 
-/// The strings of a message whose fields have these numbers; 0: there is no such field.
+/// The raw strings of a message. The const parameters are the field numbers of its producer name,
+/// key and properties, or 0 for a field that it lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Exact<const NAME: u32, const KEY: u32, const PROPERTIES: u32> {
-    /// They came so, and the fields have a text of each. Nothing of this is encoded: [`MessageMetadata::faithful`](crate::MessageMetadata::faithful).
+    /// The strings as received, of which the message's ordinary fields have escaped text. This
+    /// variant is not encoded; see [`MessageMetadata::faithful`](crate::MessageMetadata::faithful).
     Received(Box<Strings>),
-    /// They are encoded behind the fields, so optional and repeated fields are to be empty. Of a required field, readers take the last.
+    /// The strings to encode after the ordinary fields. The corresponding optional and repeated
+    /// fields must be empty. For a required field, readers use the last occurrence.
     ToSend(Box<Strings>),
 }
 
 impl<const NAME: u32, const KEY: u32, const PROPERTIES: u32> Exact<NAME, KEY, PROPERTIES> {
-    /// The strings, wherever they go.
+    /// Returns the raw strings of either variant.
     #[must_use]
     pub fn strings(&self) -> &Strings {
         let (Self::Received(strings) | Self::ToSend(strings)) = self;
         strings
     }
 
-    /// For the generated code, to which this is a `oneof`.
+    /// Encodes the strings of `ToSend`. Called by the generated code, which treats this type as a
+    /// `oneof`.
     pub(crate) fn encode(&self, out: &mut impl BufMut) {
         let Self::ToSend(strings) = self else {
             return;
@@ -76,7 +82,8 @@ impl<const NAME: u32, const KEY: u32, const PROPERTIES: u32> Exact<NAME, KEY, PR
         pairs.sum::<usize>() + strings.sum::<usize>()
     }
 
-    /// Nobody sends this: a field of its number is an unknown one.
+    /// Skips the field. The `exact` field never occurs on the wire, so a field with its number is
+    /// an unknown field.
     pub(crate) fn merge(
         _: &mut Option<Self>,
         tag: u32,
@@ -93,7 +100,7 @@ fn pair_len(name: &Bytes, value: &Bytes) -> usize {
 }
 
 impl crate::MessageMetadata {
-    /// The same, so that it encodes to the strings that it was received with.
+    /// Returns the metadata in a form that encodes its strings exactly as they were received.
     #[must_use]
     pub fn faithful(mut self) -> Self {
         if let Some(Exact::Received(strings)) = self.exact.take() {
@@ -106,7 +113,7 @@ impl crate::MessageMetadata {
 }
 
 impl crate::SingleMessageMetadata {
-    /// The same, so that it encodes to the strings that it was received with.
+    /// Returns the metadata in a form that encodes its strings exactly as they were received.
     #[must_use]
     pub fn faithful(mut self) -> Self {
         if let Some(Exact::Received(strings)) = self.exact.take() {

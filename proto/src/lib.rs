@@ -1,8 +1,8 @@
 //! The messages of the Pulsar binary protocol as Rust types, generated from `proto/pulsar.proto`.
 //!
-//! Enum fields are `i32`, so a value that a newer peer invented is kept instead of failing the message; the generated
-//! accessor of an optional enum answers its default then. `prost` does not check that required fields are present:
-//! `vela_codec::decode_command` does, with the tables of [`tables`].
+//! Enum fields are `i32`, so an unknown value from a newer peer is kept instead of failing the
+//! message. The generated accessor of an optional enum then returns its default. `prost` does not
+//! check that required fields are present. `vela_codec::decode_command` does, using [`tables`].
 //!
 //! This crate is stable: a program that is written against a release works with later ones.
 

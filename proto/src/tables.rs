@@ -1,20 +1,20 @@
-//! What `pulsar.proto` says about every field, as tables: number, kind of value, label.
+//! Tables generated from `pulsar.proto` that give every field's number, value kind and label.
 //!
-//! One static per message, named like the message (`MESSAGE_ID_DATA` for `MessageIdData`).
+//! There is one static per message, named after it (`MESSAGE_ID_DATA` for `MessageIdData`).
 
-/// The fields of one message.
+/// The field table of one protobuf message.
 #[derive(Debug)]
 pub struct Message {
     /// Name of the message in the schema.
     pub name: &'static str,
-    /// The bits of all required fields together.
+    /// The union of the `required` bits of all fields.
     pub required: u64,
     /// Every field, ascending by number.
     pub fields: &'static [Field],
 }
 
 impl Message {
-    /// The field of that number, if the schema has one.
+    /// Returns the field with the given number, if the schema has one.
     #[must_use]
     pub fn field(&self, number: u32) -> Option<&'static Field> {
         let fields = self.fields;
@@ -30,18 +30,18 @@ impl Message {
     }
 }
 
-/// One field.
+/// The description of one field of a protobuf message.
 #[derive(Debug)]
 pub struct Field {
     /// Field number on the wire.
     pub number: u32,
     /// Name of the field in the schema.
     pub name: &'static str,
-    /// What its value is.
+    /// The kind of the field's value.
     pub kind: Kind,
-    /// Whether it may occur many times; repeated numbers may then also come packed.
+    /// Whether the field is repeated. Repeated numbers may also be packed.
     pub repeated: bool,
-    /// The field's own bit if it is required, else 0.
+    /// A bit unique to this field within its message if it is required, and otherwise 0.
     pub required: u64,
 }
 
@@ -54,7 +54,7 @@ pub enum Kind {
     Enum(&'static [i32]),
     /// A double.
     Fixed64,
-    /// Text, though any bytes may come.
+    /// A string, which on the wire may contain any bytes.
     String,
     /// Any bytes.
     Bytes,

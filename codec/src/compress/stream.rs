@@ -1,4 +1,5 @@
-//! Decompression in pieces, for payloads that are far larger than what is stored of them.
+//! Streaming decompression, for payloads whose uncompressed size is much larger than their
+//! compressed size.
 
 use std::io::Read;
 
@@ -7,13 +8,15 @@ use vela_proto::CompressionType;
 use super::CompressError;
 use super::zlib::Inflater;
 
-/// A payload up to this many bytes is decompressed at once.
+/// A payload of up to this many uncompressed bytes is decompressed at once instead of being
+/// streamed.
 const WHOLE_BYTES: usize = 8 << 20;
-/// Bytes of a decoder besides its window.
+/// Memory that a decoder needs in addition to its window, in bytes.
 const DECODER_BYTES: usize = 512 << 10;
 const ZLIB_WINDOW: usize = 32 << 10;
 
-/// A payload that can be decompressed in a fraction of its size.
+/// A compressed payload that can be streamed using only a fraction of its uncompressed size in
+/// memory.
 #[derive(Debug, Clone, Copy)]
 pub struct Stream<'a> {
     compression: CompressionType,
@@ -23,7 +26,8 @@ pub struct Stream<'a> {
 }
 
 impl<'a> Stream<'a> {
-    /// `None` if pieces would save little, and for LZ4 and Snappy, whose decoders take only whole blocks.
+    /// Prepares to stream a payload of uncompressed size `size`. Returns `None` if streaming would
+    /// save little memory, and for LZ4 and Snappy, whose decoders need whole blocks.
     #[must_use]
     pub fn new(compression: CompressionType, payload: &'a [u8], size: usize) -> Option<Self> {
         let window = match compression {
@@ -41,22 +45,22 @@ impl<'a> Stream<'a> {
         })
     }
 
-    /// The announced bytes after decompression.
+    /// Returns the announced uncompressed size in bytes.
     #[must_use]
     pub fn size(&self) -> usize {
         self.size
     }
 
-    /// The bytes that a [`reader`](Self::reader) allocates.
+    /// Returns the number of bytes that a [`reader`](Self::reader) allocates.
     #[must_use]
     pub fn memory(&self) -> usize {
         self.memory
     }
 
-    /// The decompressed bytes.
+    /// Returns a reader of the decompressed bytes.
     ///
     /// # Errors
-    /// If no decoder can be made.
+    /// If the decoder cannot be created.
     pub fn reader(&self) -> std::io::Result<Box<dyn Read + Send + 'a>> {
         Ok(match self.compression {
             CompressionType::Zstd => Box::new(zstd::Decoder::with_buffer(self.payload)?),
@@ -64,10 +68,10 @@ impl<'a> Stream<'a> {
         })
     }
 
-    /// Decompresses the payload, and keeps nothing.
+    /// Checks the payload by decompressing it and discarding the output.
     ///
     /// # Errors
-    /// If it does not have exactly the announced size.
+    /// If the payload does not decompress to exactly the announced size.
     pub fn verify(&self) -> Result<(), CompressError> {
         let announced = self.size;
         let reader = self.reader().map(|it| it.take(announced as u64 + 1));
@@ -78,7 +82,8 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// The window of a payload that is a single frame (RFC 8878, 3.1.1.1.2), if the library streams with such a one.
+/// Returns the window size of a ZSTD payload (RFC 8878, 3.1.1.1.2), if it is a single frame whose
+/// window the library accepts for streaming.
 fn zstd_window(payload: &[u8]) -> Option<usize> {
     const SINGLE_SEGMENT: u8 = 0x20;
     let [0x28, 0xb5, 0x2f, 0xfd, flags, descriptor, ..] = *payload else {

@@ -32,7 +32,7 @@ fn bombs_and_lies_are_refused() {
             limit,
             "{kind:?}"
         );
-        // More, or less, comes out than was announced.
+        // The decompressed size is larger or smaller than announced.
         for announced in [0, 1, 999_999, 1_000_001] {
             let corrupt = CompressError::Corrupt { announced };
             assert_eq!(
@@ -49,7 +49,7 @@ fn bombs_and_lies_are_refused() {
     }
 }
 
-/// Blocks made by hand from the formats' descriptions: raw, without a frame.
+/// Decompresses raw, unframed blocks that were written by hand from the format specifications.
 #[test]
 fn lz4_and_snappy_are_raw_blocks() {
     assert_eq!(

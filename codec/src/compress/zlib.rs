@@ -1,4 +1,5 @@
-//! ZLIB as producers write it. The Java client only flushes its stream, which so has no last block and no checksum.
+//! ZLIB decompression that accepts what producers write. The Java client flushes its stream without
+//! finishing it, so the stream has no final block and no checksum.
 
 use std::io::{self, Read};
 
@@ -7,7 +8,8 @@ use flate2::{Decompress, FlushDecompress, Status};
 /// The end of the empty stored block that a flush writes (RFC 1951, 3.2.4).
 const FLUSH_MARK: [u8; 4] = [0, 0, 0xff, 0xff];
 
-/// Reads a stream that is finished or flushed. The readers of `flate2` take the latter for truncated.
+/// Decompresses a ZLIB stream that is either finished or only flushed. The readers of `flate2`
+/// reject the latter as truncated.
 pub(super) struct Inflater<'a> {
     payload: &'a [u8],
     state: Decompress,

@@ -59,7 +59,7 @@ fn grows_with_full_reads_and_shrinks_with_small_ones_within_bounds() {
             buffer.read(1);
         }
     }
-    // A middling read in between starts the count anew.
+    // A medium-sized read resets the count of consecutive small reads.
     let mut buffer = Cumulation::new(SIZES, None);
     for n in [1, 1, 1, 1, 1, 1, 1, 8, 1, 1, 1, 1, 1, 1, 1] {
         assert_eq!(buffer.space().len(), 16);

@@ -60,7 +60,8 @@ fn frames_that_break_framing() {
     ] {
         let bytes = frame_bytes(name);
         assert_eq!(decode(&bytes).unwrap_err(), error, "{name}");
-        // Byte by byte, the answer comes with the last byte of the size field, and stays.
+        // When fed byte by byte, the error occurs at the last byte of the size field and then
+        // persists.
         let mut decoder = FrameDecoder::new(MAX_FRAME);
         let mut failed_at = None;
         for (at, byte) in bytes.iter().enumerate() {
@@ -175,7 +176,7 @@ fn waiting_input_lets_go_of_its_root() {
 fn input_that_was_copied_whole_is_let_go_of() {
     let (counter, accounting) = counter();
     let bytes = frame_bytes("golden-send");
-    // Cut inside the size field, and inside the body.
+    // Split the frame inside its size field, and inside its body.
     for cut in [2, 20] {
         let mut buffer = Cumulation::new(Sizes::default(), accounting.clone());
         let mut decoder = FrameDecoder::new(MAX_FRAME);
@@ -311,7 +312,8 @@ fn a_frame_can_be_made_of_its_body() {
     assert!(Frame::from_body(Bytes::from_static(&[0, 0])).is_err());
 }
 
-/// Frames with a three-byte command and these rests.
+/// Encodes one frame for each element of `rests`, with a three-byte command followed by that
+/// element.
 fn wire(rests: &[&[u8]]) -> Vec<u8> {
     let mut out = Vec::new();
     for rest in rests {
@@ -322,7 +324,7 @@ fn wire(rests: &[&[u8]]) -> Vec<u8> {
     out
 }
 
-/// Reads `bytes` as a broker would: in pieces of the sizes given, into a buffer shared by all connections.
+/// Decodes `bytes` as a broker would, in reads of the given sizes into a shared receive buffer.
 fn read_all(
     bytes: &[u8],
     cuts: &[usize],
@@ -397,7 +399,7 @@ proptest! {
         let expected: Vec<&[u8]> = rests.iter().map(|rest| &rest[..]).collect();
         let (all, mut held) = read_all(&wire(&expected), &cuts, &hold, accounting.as_ref());
         prop_assert_eq!(all, rests);
-        // Some on this thread, some on another, in any order.
+        // Drop the held frames in random order, some on this thread and some on another.
         let mut elsewhere = Vec::new();
         let mut state = order | 1;
         while !held.is_empty() {

@@ -1,17 +1,19 @@
-//! Commands of a few numbers, written in one pass.
+//! Single-pass encoding of short commands that consist of a few numbers.
 //!
-//! Such a command has less than 128 bytes, so each length in it is one byte, which is filled in after its content.
+//! Such a command is shorter than 128 bytes, so each length prefix is one byte and can be filled in
+//! after its content.
 
 use bytes::BytesMut;
 use vela_proto::base_command::Type;
 
 use super::{SIZES_LEN, sizes};
 
-/// Bytes that writing a MESSAGE or a SEND_RECEIPT needs free in its buffer, though the frame takes fewer. The longest
-/// has 81.
+/// Free bytes that the output buffer needs for writing a MESSAGE or a SEND_RECEIPT. The frames
+/// themselves are shorter, at most 81 bytes.
 pub const SHORT_ROOM: usize = 128;
 
-/// Appends a frame whose command has these fields. `rest_len` bytes, which the caller appends, follow the command.
+/// Appends a frame whose command fields are written by `write`. The caller then appends `rest_len`
+/// more bytes.
 #[inline(always)]
 pub(super) fn frame(
     out: &mut BytesMut,
@@ -36,7 +38,7 @@ pub(super) fn frame(
     out.truncate(start + len);
 }
 
-/// Writes fields with numbers below 16.
+/// A writer of protobuf fields with numbers below 16 into a fixed-size buffer.
 pub(super) struct Fields<'a> {
     bytes: &'a mut [u8; SHORT_ROOM],
     len: usize,
@@ -46,7 +48,7 @@ impl Fields<'_> {
     #[inline(always)]
     pub(super) fn uint(&mut self, field: u8, mut value: u64) {
         self.push(field << 3);
-        // The protocol's -1 is in most frames.
+        // Fast path for the value -1, which occurs in most frames.
         if value == u64::MAX
             && let Some(room) = self.bytes.get_mut(self.len..self.len + 10)
         {
@@ -76,7 +78,8 @@ impl Fields<'_> {
         self.len += 1;
     }
 
-    /// The remainder changes no index that occurs, and saves the check of the bounds.
+    /// Sets the byte at index `at`. The modulo never changes a real index, but lets the compiler
+    /// omit the bounds check.
     #[inline(always)]
     fn set(&mut self, at: usize, byte: u8) {
         if let Some(place) = self.bytes.get_mut(at % SHORT_ROOM) {

@@ -201,7 +201,7 @@ fn ping_and_pong() {
 }
 
 fn number() -> impl Strategy<Value = u64> {
-    // Numbers of every encoded length.
+    // Generate numbers of every varint length.
     (any::<u64>(), 0u32..64).prop_map(|(value, shift)| value >> shift)
 }
 

@@ -1,4 +1,4 @@
-//! The metadata of an entry as another cluster gets it.
+//! Rewrites an entry's metadata for geo-replication to another cluster.
 
 use super::fields;
 use crate::encode::varint;
@@ -7,22 +7,23 @@ use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
 /// The property that a replicator appends to each entry: `ledger:entry` in the source cluster.
 pub const SOURCE_POSITION: &str = "__MSG_PROP_REPL_SOURCE_POSITION";
 
-/// Keys of `MessageMetadata`.
+/// The protobuf keys (field number and wire type) of `MessageMetadata`.
 const PROPERTY: u32 = key(4, LEN);
 const REPLICATED_FROM: u32 = key(5, LEN);
 const SCHEMA_VERSION: u32 = key(16, LEN);
 const TXN_LEAST: u32 = key(22, VARINT);
 const TXN_MOST: u32 = key(23, VARINT);
 
-/// A field that Pulsar does not have: the [stamp](crate::replication) of the source ledger.
+/// The number of a Vela-specific metadata field that holds the [stamp](crate::replication)
+/// identifying the source ledger.
 const STAMP_FIELD: u32 = 2047;
 
-/// Appends the stamp of its source ledger to the metadata of a replica.
+/// Appends the source ledger's identifying stamp to the encoded metadata of a replicated entry.
 pub fn write_source_stamp(stamp: u64, metadata: &mut Vec<u8>) {
     write_field(key(STAMP_FIELD, LEN), &stamp.to_le_bytes(), metadata);
 }
 
-/// What [`write_source_stamp`] has written.
+/// Reads the source ledger's stamp written by [`write_source_stamp`], if present.
 #[must_use]
 pub fn source_stamp(metadata: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(
@@ -30,36 +31,39 @@ pub fn source_stamp(metadata: &[u8]) -> Option<u64> {
     ))
 }
 
-/// The most bytes that replication from a cluster of this name adds to an entry: a checksum, the position, the name and the stamp.
+/// Returns the maximum number of bytes that replication from the cluster `source` adds to an entry:
+/// a checksum, the source position, the cluster name and the ledger stamp.
 #[must_use]
 pub const fn replica_growth(source: &[u8]) -> usize {
     6 + (6 + SOURCE_POSITION.len() + 41) + (4 + source.len()) + 11
 }
 
-/// What a replicator changes in an entry's metadata.
+/// The changes that a replicator makes to an entry's metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct Replica<'a> {
     /// The name of the source cluster.
     pub source: &'a str,
-    /// Ledger and entry in the source. A non-persistent topic has none.
+    /// The entry's ledger and entry ids in the source cluster. `None` for a non-persistent topic.
     pub position: Option<(u64, u64)>,
     /// The version of the entry's schema in the target.
     pub schema_version: Option<&'a [u8]>,
 }
 
 impl Replica<'_> {
-    /// Appends an encoded `MessageMetadata` with these changes and without a transaction id. All other fields, unknown
-    /// ones too, keep their bytes.
+    /// Appends the encoded `MessageMetadata` `original` with these changes applied and its
+    /// transaction id removed. All other fields, including unknown ones, keep their bytes.
     ///
     /// # Errors
-    /// If a field of `original` cannot be passed over.
+    /// If a field of `original` is malformed.
     pub fn write_metadata(&self, original: &[u8], out: &mut Vec<u8>) -> Result<(), Malformed> {
         let mut reader = Reader::new(original);
-        // Both reach to the end: from the first byte that is still to be copied, and from the current field.
+        // Both slices extend to the end of `original`. `kept` starts at the first byte not yet
+        // copied, and `field` at the current field.
         let (mut kept, mut field) = (original, original);
         while let Some(key) = reader.key()? {
             let is_replaced = if key == PROPERTY {
-                // An application may have republished a replicated message, and Pulsar deduplicates by the first position.
+                // Remove an existing source position. An application may have republished a
+                // replicated message, and Pulsar deduplicates by the first position.
                 fields(reader.bytes()?, 1).last() == Some(SOURCE_POSITION.as_bytes())
             } else {
                 reader.skip(key, NESTING)?;
@@ -89,7 +93,8 @@ fn write_field(key: u32, value: &[u8], out: &mut Vec<u8>) {
     out.extend_from_slice(value);
 }
 
-/// The property has less than 128 bytes, so each key and length in it is one byte.
+/// Writes the source position property. It is shorter than 128 bytes, so each of its keys and
+/// lengths is one byte.
 fn write_position(ledger: u64, entry: u64, out: &mut Vec<u8>) {
     let len = digits(ledger) + 1 + digits(entry);
     out.extend_from_slice(&[PROPERTY as u8, (4 + SOURCE_POSITION.len() + len) as u8]);

@@ -39,7 +39,8 @@ fn entries_that_are_stored_without_a_look() {
     assert_eq!(entry.without_broker_metadata(), frame.rest());
     entry.verify_checksum().unwrap();
     assert!(entry.metadata_view().is_none() && entry.decode_metadata().is_err());
-    // Right checksum, no metadata at all; too short for a size; broker entry metadata that is cut off.
+    // The cases: a valid checksum without metadata, entries too short for a metadata size, and
+    // truncated broker entry metadata.
     for bytes in [
         &[0x0e, 0x01, 0, 0, 0, 0][..],
         &[0, 0],
@@ -101,7 +102,8 @@ fn a_damaged_entry_is_found() {
 }
 
 proptest! {
-    /// Strings of any bytes, as clients of C++ and Go send them: read, written again, and read by the view.
+    /// Non-UTF-8 strings, which the C++ and Go clients can send, must survive decoding, re-encoding
+    /// and in-place parsing.
     #[test]
     fn strings_of_any_bytes_are_written_as_they_were_read(strings in prop::array::uniform4(prop::collection::vec(any::<u8>(), 0..9))) {
         let [name, key, property, value] = strings.map(Bytes::from);
@@ -148,7 +150,7 @@ proptest! {
         prop_assert_eq!(entry.decode_metadata().unwrap(), metadata);
         prop_assert_eq!(entry.payload, &payload[..]);
         prop_assert!(entry.verify_checksum().is_ok());
-        // Any changed byte behind the magic shows.
+        // The checksum detects a change to any byte after the magic number.
         let at = from + 2 + flip.index(out.len() - from - 2);
         out[at] ^= 0x10;
         prop_assert!(Entry::parse(&out).unwrap().verify_checksum().is_err());

@@ -1,4 +1,5 @@
-//! ACK commands: any number of positions, read one by one without a list.
+//! In-place parsing of ACK commands. Their message ids are iterated without being collected into a
+//! list.
 
 use vela_proto::base_command::Type;
 use vela_proto::command_ack::AckType;
@@ -8,36 +9,37 @@ use super::{FIRST, IN_BODY, SECOND, envelope};
 use crate::required::{check_field, check_seen};
 use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
 
-/// Key of `BaseCommand.ack`.
+/// The protobuf key of `BaseCommand.ack`.
 const ACK: u32 = key(Type::Ack as u32, LEN);
-/// Key of `CommandAck.message_id`.
+/// The protobuf key of `CommandAck.message_id`.
 const MESSAGE_ID: u32 = key(3, LEN);
-/// `MessageIdData.ack_set`, one element per key, and packed.
+/// The protobuf keys of `MessageIdData.ack_set`, in its unpacked and packed encodings.
 const ACK_SET: u32 = key(5, VARINT);
 const ACK_SET_PACKED: u32 = key(5, LEN);
 
 /// An ACK command.
 #[derive(Debug, Clone, Copy)]
 pub struct AckView<'a> {
-    /// Consumer, as numbered by the client on this connection.
+    /// The consumer id that the client chose on this connection.
     pub consumer_id: u64,
-    /// Individual or cumulative.
+    /// Whether the acknowledgment is individual or cumulative.
     pub ack_type: AckType,
     /// Present if the client wants an ACK_RESPONSE.
     pub request_id: Option<u64>,
-    /// Both halves of a transaction id are present.
+    /// Whether both halves of a transaction id are present.
     pub has_txn: bool,
-    /// Number of a `CommandAck.ValidationError`, which may be unknown: why the client discards the message.
+    /// The raw, possibly unknown `CommandAck.ValidationError` value that says why the client
+    /// discarded the message.
     pub validation_error: Option<i32>,
     command: &'a [u8],
     ids: usize,
 }
 
 impl<'a> AckView<'a> {
-    /// Reads an encoded `BaseCommand`.
+    /// Parses an ACK from an encoded `BaseCommand`.
     ///
     /// # Errors
-    /// If it is no well-formed ACK.
+    /// If the command is not a well-formed ACK.
     pub fn parse(command: &'a [u8]) -> Result<Self, Malformed> {
         const CONSUMER_ID: u32 = key(1, VARINT);
         const ACK_TYPE: u32 = key(2, VARINT);
@@ -102,13 +104,13 @@ impl<'a> AckView<'a> {
         Ok(view)
     }
 
-    /// How many positions are acknowledged.
+    /// Returns the number of message ids in the ACK.
     #[must_use]
     pub fn ids_len(&self) -> usize {
         self.ids
     }
 
-    /// The positions, in the order sent.
+    /// Returns an iterator over the ACK's message ids, in the order sent.
     #[must_use]
     pub fn ids(&self) -> AckIds<'a> {
         AckIds {
@@ -119,17 +121,18 @@ impl<'a> AckView<'a> {
     }
 }
 
-/// Nesting left inside a `MessageIdData` of the body.
+/// The remaining nesting depth allowed inside a `MessageIdData` of the ACK.
 const IN_ID: u32 = IN_BODY - 1;
 
-/// Keys of `MessageIdData`.
+/// The protobuf keys of `MessageIdData`.
 const LEDGER: u32 = key(1, VARINT);
 const ENTRY: u32 = key(2, VARINT);
 const PARTITION: u32 = key(3, VARINT);
 const BATCH_INDEX: u32 = key(4, VARINT);
 const BATCH_SIZE: u32 = key(6, VARINT);
 
-/// Ledger and entry of an id that has these two fields, in this order, and no other. Most ids are such.
+/// Fast path for the common message id that has only a ledger and an entry field, in that order.
+/// Returns both values.
 #[inline(always)]
 fn plain_id(id: &[u8]) -> Option<(u64, u64)> {
     let mut reader = Reader::new(id.strip_prefix(&[LEDGER as u8])?);
@@ -163,25 +166,25 @@ fn check_id(id: &[u8]) -> Result<(), Malformed> {
     check_seen(&tables::MESSAGE_ID_DATA, seen)
 }
 
-/// A position in an ACK.
+/// A message id in an ACK.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AckId<'a> {
-    /// Ledger of the entry.
+    /// The ledger id of the entry.
     pub ledger: u64,
-    /// Entry in the ledger.
+    /// The entry id within the ledger.
     pub entry: u64,
-    /// Partition of the topic, −1 if absent. The broker has no use for it.
+    /// The partition index, or −1 if absent. The broker ignores it.
     pub partition: i32,
-    /// Message in the batch, −1 if absent.
+    /// The message's index in its batch, or −1 if absent.
     pub batch_index: i32,
-    /// Messages in the batch, as the client counts them.
+    /// Number of messages in the batch, according to the client.
     pub batch_size: Option<i32>,
-    /// Bits of the messages of the batch that are **not** acknowledged.
+    /// The bitset of the batch's messages that are **not** acknowledged.
     pub ack_set: AckSet<'a>,
 }
 
 impl<'a> AckId<'a> {
-    /// Reads an id that was checked before; what cannot be read any more is left at its default.
+    /// Parses an already validated message id. Any field that cannot be read keeps its default.
     #[inline]
     fn read(id: &'a [u8]) -> Self {
         let mut out = Self {
@@ -220,7 +223,7 @@ impl<'a> AckId<'a> {
     }
 }
 
-/// Positions of an ACK, read one by one.
+/// An iterator over the message ids of an ACK.
 #[derive(Debug, Clone)]
 pub struct AckIds<'a> {
     command: Reader<'a>,
@@ -228,17 +231,19 @@ pub struct AckIds<'a> {
     left: usize,
 }
 
-/// How far an [`AckIds`] has come, without a borrow of its command.
+/// A saved position of an [`AckIds`] iterator that does not borrow the command.
 #[derive(Debug, Clone, Copy)]
 pub struct AckMark {
-    /// Bytes after the body that is being read, and unread bytes of that body.
+    /// Number of bytes after the ACK body being read. `body` is the number of unread bytes in that
+    /// body.
     command: usize,
     body: usize,
     left: usize,
 }
 
 impl AckMark {
-    /// The remaining positions of the `command` that the mark was made of.
+    /// Returns an iterator over the remaining message ids. `command` must be the command that the
+    /// mark was taken from.
     #[must_use]
     pub fn resume(self, command: &[u8]) -> AckIds<'_> {
         let (read, rest) = command.split_at(command.len().saturating_sub(self.command));
@@ -252,7 +257,7 @@ impl AckMark {
 }
 
 impl<'a> AckIds<'a> {
-    /// Where to continue later.
+    /// Saves the iterator's position, so that it can be resumed later.
     #[must_use]
     pub fn mark(&self) -> AckMark {
         AckMark {
@@ -298,22 +303,23 @@ impl<'a> Iterator for AckIds<'a> {
 
 impl ExactSizeIterator for AckIds<'_> {}
 
-/// Words of 64 bits, lowest message first; a set bit is a message that is **not** acknowledged.
+/// The `ack_set` of a message id: 64-bit words, lowest batch index first. A set bit is a message
+/// that is **not** acknowledged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct AckSet<'a> {
-    /// The `MessageIdData` that holds it, or nothing.
+    /// The encoded `MessageIdData` that contains the ack set, or empty if there is none.
     id: &'a [u8],
 }
 
 impl<'a> AckSet<'a> {
-    /// No ack set was sent: the whole entry is acknowledged.
+    /// Returns whether no ack set was sent, which means that the whole entry is acknowledged.
     #[must_use]
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.id.is_empty() || self.iter().next().is_none()
     }
 
-    /// The words.
+    /// Returns an iterator over the ack set's 64-bit words.
     #[must_use]
     pub fn iter(&self) -> AckSetWords<'a> {
         AckSetWords {
@@ -332,7 +338,7 @@ impl<'a> IntoIterator for AckSet<'a> {
     }
 }
 
-/// Iterator of [`AckSet`].
+/// An iterator over the words of an [`AckSet`].
 #[derive(Debug, Clone)]
 pub struct AckSetWords<'a> {
     id: Reader<'a>,

@@ -1,4 +1,4 @@
-//! Metadata of an entry, as far as the broker looks at it.
+//! In-place parsing of the `MessageMetadata` fields that the broker uses.
 
 use vela_proto::tables;
 
@@ -6,7 +6,7 @@ use super::{FIRST, SECOND, THIRD};
 use crate::required::{check_field, check_seen};
 use crate::wire::{LEN, Malformed, NESTING, Reader, VARINT, key};
 
-/// Keys of `MessageMetadata`.
+/// The protobuf keys of `MessageMetadata`.
 const PRODUCER_NAME: u32 = key(1, LEN);
 const SEQUENCE_ID: u32 = key(2, VARINT);
 const PUBLISH_TIME: u32 = key(3, VARINT);
@@ -32,48 +32,49 @@ const TOTAL_CHUNK_MSG_SIZE: u32 = key(28, VARINT);
 const ENTRY_HASH_MIN: u32 = key(33, VARINT);
 const CHUNK_ID: u32 = key(29, VARINT);
 
-/// A `MessageMetadata`, borrowed from the entry. Its strings are as they were sent: any bytes.
+/// A view of a `MessageMetadata` that borrows from the entry. Its strings are the raw bytes as
+/// sent, and need not be UTF-8.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MetadataView<'a> {
     /// Name of the producer.
     pub producer_name: &'a [u8],
-    /// Sequence id of the message, or of the first of a batch.
+    /// Sequence id of the message, or of the first message of a batch.
     pub sequence_id: u64,
-    /// Milliseconds since 1970, by the producer's clock.
+    /// The publish time by the producer's clock, as Unix time in milliseconds.
     pub publish_time: u64,
-    /// Present, whatever its value: the payload is a batch.
+    /// Number of messages in the batch. If present with any value, the payload is a batch.
     pub num_messages_in_batch: Option<i32>,
-    /// Number of a `MarkerType`: the entry is not for consumers.
+    /// The raw `MarkerType` value. Marker entries are not delivered to consumers.
     pub marker_type: Option<i32>,
-    /// Milliseconds since 1970.
+    /// The delayed delivery time, as Unix time in milliseconds.
     pub deliver_at_time: Option<i64>,
-    /// Key for compaction and Key_Shared.
+    /// The message key, used for compaction and Key_Shared.
     pub partition_key: Option<&'a [u8]>,
-    /// `partition_key` is base64 of the real key.
+    /// Whether `partition_key` is the base64 encoding of a binary key.
     pub partition_key_b64: bool,
-    /// Overrides the key for Key_Shared.
+    /// The ordering key, which Key_Shared uses instead of `partition_key`.
     pub ordering_key: Option<&'a [u8]>,
-    /// Common to all chunks of one message.
+    /// The id shared by all chunks of one message.
     pub uuid: Option<&'a [u8]>,
-    /// Which chunk of the message this is, from 0.
+    /// The chunk's index in its message, from 0.
     pub chunk_id: Option<i32>,
     /// How many chunks the message has.
     pub num_chunks: Option<i32>,
-    /// Bytes of the whole message the chunks make.
+    /// The total size in bytes of the chunked message.
     pub total_chunk_msg_size: Option<i32>,
-    /// Keys the payload's own key is encrypted with: more than 0 means encrypted.
+    /// Number of encryption keys. The payload is encrypted if this is above 0.
     pub encryption_keys: usize,
-    /// Both halves of a transaction id are present.
+    /// Whether both halves of a transaction id are present.
     pub has_txn: bool,
-    /// Number of a `CompressionType`, 0 (none) if absent; may be unknown.
+    /// The raw, possibly unknown `CompressionType` value, or 0 (none) if absent.
     pub compression: i32,
-    /// Bytes of the payload before compression.
+    /// The payload's size in bytes before compression.
     pub uncompressed_size: u32,
-    /// Milliseconds since 1970; 0 is unset.
+    /// The event time as Unix time in milliseconds, or 0 if unset.
     pub event_time: u64,
     /// Sequence id of the last message of a batch.
     pub highest_sequence_id: Option<u64>,
-    /// The payload is null, not empty.
+    /// Whether the value is null, as opposed to empty.
     pub null_value: bool,
     /// Cluster the entry was replicated from.
     pub replicated_from: Option<&'a [u8]>,
@@ -90,10 +91,11 @@ impl<'a> MetadataView<'a> {
         Self::parse_inline(metadata)
     }
 
-    /// [`Self::parse`], compiled into its caller, which then pays only for the fields that it uses.
+    /// Like [`Self::parse`], but always inlined, so that the caller pays only for the fields that
+    /// it uses.
     ///
     /// # Errors
-    /// The same.
+    /// As [`Self::parse`].
     #[inline(always)]
     pub fn parse_inline(metadata: &'a [u8]) -> Result<Self, Malformed> {
         let mut view = Self::default();
@@ -150,8 +152,8 @@ impl<'a> MetadataView<'a> {
     }
 }
 
-/// The lowest bucket hash of the keys in an entry, which V5 producers put into an encoded `MessageMetadata`. It is not
-/// in [`MetadataView`], because few subscriptions need it.
+/// Returns the lowest entry bucket hash of an entry's keys, which Pulsar's V5 producers put into
+/// the `MessageMetadata`. It is not part of [`MetadataView`], because few subscriptions need it.
 #[must_use]
 pub fn entry_hash_min(metadata: &[u8]) -> Option<u32> {
     let (mut reader, mut found) = (Reader::new(metadata), None);

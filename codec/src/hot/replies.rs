@@ -1,4 +1,4 @@
-//! What a broker sends for each entry.
+//! In-place parsing of the commands that a broker sends per entry: MESSAGE and SEND_RECEIPT.
 
 use vela_proto::base_command::Type;
 use vela_proto::tables;
@@ -10,21 +10,21 @@ use crate::wire::{LEN, Malformed, Reader, VARINT, key};
 /// A MESSAGE command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MessageView {
-    /// Consumer, as numbered by the client on this connection.
+    /// The consumer id that the client chose on this connection.
     pub consumer_id: u64,
-    /// Ledger and entry.
+    /// The ledger id and entry id of the delivered entry.
     pub message_id: (u64, u64),
-    /// Epoch of the consumer.
+    /// The consumer epoch in which the entry was dispatched.
     pub consumer_epoch: Option<u64>,
-    /// Permits that the delivery took (PIP-491).
+    /// Number of permits that the delivery used (PIP-491).
     pub permits: Option<u32>,
 }
 
 impl MessageView {
-    /// Reads an encoded `BaseCommand`.
+    /// Parses a MESSAGE from an encoded `BaseCommand`.
     ///
     /// # Errors
-    /// If it is no well-formed MESSAGE.
+    /// If the command is not a well-formed MESSAGE.
     pub fn parse(command: &[u8]) -> Result<Self, Malformed> {
         const CONSUMER_ID: u32 = key(1, VARINT);
         const MESSAGE_ID: u32 = key(2, LEN);
@@ -60,21 +60,21 @@ impl MessageView {
 /// A SEND_RECEIPT command.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ReceiptView {
-    /// Producer, as numbered by the client on this connection.
+    /// The producer id that the client chose on this connection.
     pub producer_id: u64,
     /// Sequence id of the SEND.
     pub sequence_id: u64,
-    /// Ledger and entry. Both are `u64::MAX` for a duplicate.
+    /// The ledger id and entry id of the stored entry. Both are `u64::MAX` for a duplicate.
     pub message_id: Option<(u64, u64)>,
     /// Highest sequence id of the SEND; 0 if absent.
     pub highest_sequence_id: u64,
 }
 
 impl ReceiptView {
-    /// Reads an encoded `BaseCommand`.
+    /// Parses a SEND_RECEIPT from an encoded `BaseCommand`.
     ///
     /// # Errors
-    /// If it is no well-formed SEND_RECEIPT.
+    /// If the command is not a well-formed SEND_RECEIPT.
     pub fn parse(command: &[u8]) -> Result<Self, Malformed> {
         const PRODUCER_ID: u32 = key(1, VARINT);
         const SEQUENCE_ID: u32 = key(2, VARINT);

@@ -16,7 +16,8 @@ use crate::testing::frame;
 use crate::text::{legible, text};
 use crate::{decode_command, decode_metadata};
 
-/// All that may be wrong with bytes that `prost` can read.
+/// Returns whether the error is of a kind that `prost` does not detect, such as a missing required
+/// field.
 fn is_about_presence(error: Malformed) -> bool {
     matches!(
         error,
@@ -27,7 +28,7 @@ fn is_about_presence(error: Malformed) -> bool {
     )
 }
 
-/// What `prost` reads, whatever it thinks of strings that are not UTF-8.
+/// Decodes with `prost`, tolerating strings that are not UTF-8.
 fn by_prost<M: prost::Message + Default>(
     message: &'static tables::Message,
     bytes: &[u8],
@@ -36,7 +37,8 @@ fn by_prost<M: prost::Message + Default>(
     M::decode(&*text).map_err(|_| Malformed::Truncated)
 }
 
-/// The views against `prost` and the checks of required fields: the same answer, and the same values.
+/// Checks that the in-place views agree with `prost` plus the required-field checks, on both
+/// validity and values.
 fn compare_command(bytes: &[u8]) {
     let whole = decode_command(bytes);
     match (
@@ -215,7 +217,7 @@ fn compare_metadata(bytes: &[u8]) {
                 schema_version: metadata.schema_version.as_deref(),
             };
             assert_eq!(view, expected);
-            // The strings that the whole metadata has as text.
+            // The view's raw strings must match the text in the fully decoded metadata.
             assert_eq!(text(view.producer_name), metadata.producer_name);
             let partition_key = metadata.partition_key.map(Into::into);
             assert_eq!(view.partition_key.map(text), partition_key);
@@ -263,14 +265,14 @@ fn golden_views() {
     );
 }
 
-/// Nesting up to the limit is accepted and one more is not, by everybody.
+/// All parsers accept nesting up to the same limit, and reject one level more.
 #[test]
 fn nesting_has_one_limit() {
     for depth in 90..110 {
         for group in [false, true] {
             let mut id = vec![8, 1, 16, 2];
             if group {
-                // Groups inside groups, around nothing.
+                // Nested empty protobuf groups.
                 id.extend([0xe3, 0x06].repeat(depth));
                 id.extend([0xe4, 0x06].repeat(depth));
             } else {
@@ -290,7 +292,8 @@ fn nesting_has_one_limit() {
                 compare_command(&command);
             }
         }
-        // Around the body, unknown fields may nest one deeper than in it: all ids must still be found.
+        // Unknown fields outside the body may nest one level deeper than inside it. All message ids
+        // must still be found.
         let mut command = vec![8, 10];
         command.extend([0xe3, 0x06].repeat(depth));
         command.extend([0xe4, 0x06].repeat(depth));
@@ -307,7 +310,7 @@ fn nested(out: &mut Vec<u8>, number: u32, body: &[u8]) {
     out.extend(body);
 }
 
-/// One field as bytes: often right for its message, often not.
+/// Generates one encoded field, which may or may not be valid for its message.
 fn any_field(max_number: u32) -> impl Strategy<Value = Vec<u8>> {
     let value = prop_oneof![
         4 => (any::<u64>(), 0u32..64).prop_map(|(value, shift)| (0, value >> shift, vec![])),
@@ -376,7 +379,7 @@ fn message_id() -> impl Strategy<Value = Vec<u8>> {
         )
 }
 
-/// Bytes of a message: right parts in any order, with fields that may be anything among them.
+/// Generates an encoded message from valid parts in any order, mixed with arbitrary fields.
 fn body(right: Vec<BoxedStrategy<Vec<u8>>>, max_number: u32) -> impl Strategy<Value = Vec<u8>> {
     (
         right,
@@ -388,7 +391,8 @@ fn body(right: Vec<BoxedStrategy<Vec<u8>>>, max_number: u32) -> impl Strategy<Va
             if drop == 0 && !parts.is_empty() {
                 parts.remove(at.index(parts.len()));
             }
-            // Most of the time nothing is odd, so that values are compared too.
+            // Usually add no arbitrary fields, so that many cases are valid and their values are
+            // compared.
             if drop > 8 {
                 parts.extend(odd);
             }
@@ -444,7 +448,7 @@ fn command_bytes() -> impl Strategy<Value = Vec<u8>> {
         body(ack, 10).prop_map(|body| (10u8, body)),
         body(flow, 4).prop_map(|body| (11u8, body)),
     ];
-    // Sometimes the body comes twice, and is merged.
+    // Sometimes repeat the body, which protobuf merges.
     (bodies, 0u8..10).prop_flat_map(|((number, content), times)| {
         let body = len_field(u32::from(number), Just(content).boxed());
         let mut parts = vec![Just(vec![8, number]).boxed(), body.clone()];
@@ -474,7 +478,7 @@ fn metadata_bytes() -> impl Strategy<Value = Vec<u8>> {
     body(right, 36)
 }
 
-/// Changes that a damaged or hostile sender makes.
+/// Applies random byte mutations, as a faulty or malicious sender might.
 fn mutated(bytes: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
     (
         bytes,
@@ -497,7 +501,8 @@ fn mutated(bytes: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u
         })
 }
 
-/// Runs long enough to meet the rare cases; `PROPTEST_CASES` makes it longer.
+/// Returns a configuration with enough cases to hit the rare ones. `PROPTEST_CASES` can raise the
+/// number.
 fn cases() -> ProptestConfig {
     let default = ProptestConfig::default();
     ProptestConfig {
@@ -536,7 +541,7 @@ proptest! {
     }
 }
 
-/// The generators above are worth something only if a good part of what they make is accepted.
+/// Checks that the generators produce a useful share of valid inputs.
 #[test]
 fn generators_make_what_is_accepted() {
     use proptest::strategy::ValueTree;

@@ -102,7 +102,7 @@ fn bad_commands() {
             error,
             "{name}"
         );
-        // The reader in place refuses it too, for the same reason.
+        // The in-place parser must reject the frame with the same error.
         match hot::command_type(frame.command()) {
             Ok(Type::Send) => assert_eq!(
                 hot::SendView::parse(frame.command()).unwrap_err(),
@@ -147,11 +147,11 @@ fn odd_commands_that_are_accepted() {
     assert_eq!(ack.message_id[0].ack_set, [1, -1]);
 }
 
-/// A frame file that no test names proves nothing.
+/// Checks that every frame fixture file is used by some test.
 #[test]
 fn every_frame_file_is_asserted() {
     const ELSEWHERE: [&str; 28] = [
-        // decode/tests.rs
+        // Used in decode/tests.rs.
         "frame-oversize",
         "frame-oversize-most",
         "frame-http",
@@ -160,7 +160,7 @@ fn every_frame_file_is_asserted() {
         "frame-total-size-four",
         "frame-cmd-size-beyond",
         "frame-cmd-size-beyond-early",
-        // encode/tests.rs
+        // Used in encode/tests.rs.
         "golden-ping",
         "golden-pong",
         "golden-connect",
@@ -170,14 +170,14 @@ fn every_frame_file_is_asserted() {
         "golden-send",
         "golden-send-batch",
         "golden-message",
-        // here
+        // Used in this file.
         "odd-unknown-optional-enum",
         "odd-unknown-fields",
         "odd-padded-ping",
         "odd-body-first",
         "odd-not-utf8",
         "odd-packed-ack-set",
-        // entry/tests.rs
+        // Used in entry/tests.rs.
         "entry-empty",
         "entry-one-byte",
         "entry-checksum-cut",
@@ -227,7 +227,7 @@ fn recorded_frames_are_read_and_written_unchanged() {
     assert!(frames > 50);
 }
 
-/// Every message of the schema reachable from a command or stored on its own.
+/// Returns every message type of the schema that is reachable from a command or stored on its own.
 fn all_messages() -> Vec<&'static Message> {
     let mut found: Vec<&'static Message> = vec![
         &tables::BASE_COMMAND,
@@ -248,7 +248,8 @@ fn all_messages() -> Vec<&'static Message> {
     found
 }
 
-/// The required fields of a message, each encoded alone, with just the required fields inside.
+/// Encodes each required field of a message separately. Nested messages contain only their required
+/// fields.
 fn minimal(message: &'static Message) -> Vec<(&'static str, Vec<u8>)> {
     message
         .fields
@@ -259,7 +260,8 @@ fn minimal(message: &'static Message) -> Vec<(&'static str, Vec<u8>)> {
             let value = match &field.kind {
                 Kind::Varint | Kind::Enum(_) => {
                     encode::varint(&mut out, u64::from(field.number << 3));
-                    // 2 is the lowest command type, and no other enum lacks 0.
+                    // Use a valid enum value: 2 is the lowest command type, and every other enum
+                    // has the value 0.
                     encode::varint(&mut out, if message.name == "BaseCommand" { 2 } else { 0 });
                     return (field.name, out.to_vec());
                 }
@@ -305,7 +307,8 @@ fn every_required_field_of_every_message_is_demanded() {
     assert_eq!(demanded, 152);
 }
 
-/// Every command of the schema can be built, is demanded under its own number, and is read back by `prost`.
+/// For every command type, the body is required in the field with the type's number, and `prost`
+/// can decode it.
 #[test]
 fn every_type_has_its_body_under_its_own_number() {
     let mut types = 0;
@@ -351,7 +354,8 @@ fn fields_can_be_cut_nowhere() {
         for end in 0..frame.command().len() {
             let cut = &frame.command()[..end];
             let error = decode_command(cut).unwrap_err();
-            // Cut between two fields, it lacks one; cut in a field, that cannot be read.
+            // A cut between two fields leaves a required field missing, and a cut inside a field is
+            // undecodable.
             let readable = BaseCommand::decode(cut).is_ok();
             assert_eq!(
                 readable,

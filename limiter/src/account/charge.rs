@@ -1,11 +1,12 @@
-//! A charge that ends with the thing that it is for.
+//! An RAII guard for bytes charged to the memory account.
 
 use super::{Account, Kind, OutOfMemory, Owner};
 
-/// The smallest change that [`Charge::set_roughly`] passes on, in bytes.
+/// The smallest change in bytes that [`Charge::set_roughly`] applies to the account.
 const ROUGH_STEP: u64 = 1024;
 
-/// Bytes that are charged to an [`Account`] until this is dropped. The default belongs to no account.
+/// Bytes that are charged to an [`Account`] until this value is dropped. The default value belongs
+/// to no account.
 #[derive(Debug)]
 pub struct Charge {
     account: Option<Account>,
@@ -30,19 +31,19 @@ impl Charge {
         }
     }
 
-    /// The bytes that are charged.
+    /// Returns the number of bytes charged.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Who is charged.
+    /// Returns the owner that the bytes are charged to.
     #[must_use]
     pub fn owner(&self) -> Owner {
         self.owner
     }
 
-    /// Changes the charge, whatever the account's level.
+    /// Sets the charge to `bytes` unconditionally, regardless of memory pressure.
     pub fn set(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         let Some(account) = &self.account else { return };
@@ -61,10 +62,10 @@ impl Charge {
         }
     }
 
-    /// Charges `more` bytes on top.
+    /// Increases the charge by `more` bytes.
     ///
     /// # Errors
-    /// If the account does not [admit](Account::admit) them. The charge stays as it is.
+    /// If the account does not [admit](Account::admit) them. The charge is then unchanged.
     pub fn try_grow(&mut self, more: u64) -> Result<(), OutOfMemory> {
         if let Some(account) = &self.account {
             account.admit(self.kind, self.owner, more)?;

@@ -1,8 +1,8 @@
-//! What memory is used for.
+//! The categories of memory that the account distinguishes.
 
 macro_rules! kinds {
     ($( $(#[doc = $doc:literal])+ $kind:ident = $name:literal, )+) => {
-        /// What memory is used for.
+        /// A category of memory use.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Kind {
             $( $(#[doc = $doc])+ $kind, )+
@@ -12,7 +12,7 @@ macro_rules! kinds {
             /// All kinds, in the order of their declaration.
             pub const ALL: [Self; [$($name),+].len()] = [$(Self::$kind),+];
 
-            /// The kind's name in metrics.
+            /// Returns the kind's name in metrics.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -26,50 +26,51 @@ macro_rules! kinds {
 kinds! {
     /// Everything that [`BufferMemory`](crate::BufferMemory) counts.
     Buffers = "buffers",
-    /// Connections, and their requests that wait.
+    /// Connections and their pending requests.
     Connections = "connections",
     /// Connected producers.
     Producers = "producers",
     /// Connected consumers.
     Consumers = "consumers",
-    /// Loaded topics and their subscriptions.
+    /// Topics that are loaded in memory, and their subscriptions.
     Topics = "topics",
-    /// The encoded states of idle topics.
+    /// The encoded (packed) in-memory state of unloaded topics.
     PackedTopics = "packed_topics",
-    /// The records of idle topics.
+    /// The name and summary records of unloaded topics.
     IdleTopics = "idle_topics",
-    /// The index of entries.
+    /// The in-memory index of entries.
     Index = "index",
     /// Names and properties of loaded topics and subscriptions.
     Properties = "properties",
-    /// What deduplication remembers.
+    /// The producer names and sequence ids kept for deduplication.
     ProducerNames = "producer_names",
     /// Individual acknowledgments.
     Acknowledgments = "acknowledgments",
     /// Entries that are unacknowledged, delayed or due for redelivery.
     Deliveries = "deliveries",
-    /// Open transactions, and the marks of aborted ones.
+    /// Open transactions, and the records of aborted transactions.
     Transactions = "transactions",
     /// Tenants, namespaces, policies and the other metadata.
     Metadata = "metadata",
-    /// Cached schemas, and requests that wait for the registry.
+    /// Cached schemas, and requests that wait for the schema registry.
     Schemas = "schemas",
-    /// Watchers of topic lists and of layouts.
+    /// Watchers of topic lists and of scalable topic layouts.
     Watchers = "watchers",
-    /// The keys of running compactions.
+    /// The key tables of running compactions.
     Compaction = "compaction",
-    /// Copies of stored state on their way to the disk.
+    /// Copies of persisted state that a checkpoint is writing to disk.
     Checkpoints = "checkpoints",
-    /// Requests, answers and sockets of the web port.
+    /// The requests, responses and sockets of the web port.
     Web = "web",
-    /// What the kernel keeps for the process, mostly buffers of sockets.
+    /// Kernel memory used for the process, mostly socket buffers.
     Kernel = "kernel",
-    /// What the process has beyond all charges.
+    /// Measured process memory that no charge accounts for.
     Other = "other",
 }
 
 impl Kind {
-    /// Whether a checkpoint or a start holds a second copy of it.
+    /// Returns whether this kind is persisted, so that a checkpoint or a startup holds a second
+    /// copy of it.
     pub(super) const fn is_stored(self) -> bool {
         matches!(
             self,
@@ -82,7 +83,8 @@ impl Kind {
         )
     }
 
-    /// Whether clients need it in order to free memory.
+    /// Returns whether clients need memory of this kind in order to free other memory, for example
+    /// by consuming a backlog.
     pub(super) const fn brings_relief(self) -> bool {
         matches!(
             self,

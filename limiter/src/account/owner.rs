@@ -1,37 +1,39 @@
-//! Who is charged, and how much each owner holds.
+//! The owners that memory is charged to, and the bytes that each holds.
 
 use super::Counter;
 
-/// Counters in each of the two rows of [`Holdings`].
+/// Number of counters in each of the two rows of [`Holdings`].
 const COLUMNS: usize = 1024;
 
-/// Who is charged: the hash of a name.
+/// The tenant, role or client address that memory is charged to, represented by a hash of its name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Owner(u32);
 
 impl Owner {
-    /// The broker itself. It never counts as holding anything.
+    /// The broker itself. Its charges are not tracked per owner.
     pub const BROKER: Self = Self(0);
 
-    /// A tenant.
+    /// Returns the owner for a tenant.
     #[must_use]
     pub fn tenant(name: &str) -> Self {
         Self::of(b't', name)
     }
 
-    /// A role, or the address of a client without one.
+    /// Returns the owner for a role, or for the address of a client that has no role.
     #[must_use]
     pub fn role(name: &str) -> Self {
         Self::of(b'r', name)
     }
 
-    /// The consumers of a tenant. They have a share of their own, so that a tenant that is refused can still consume.
+    /// Returns the owner for a tenant's consumers. They have a separate share, so that a tenant
+    /// whose requests are rejected can still consume.
     #[must_use]
     pub fn consumers_of(tenant: &str) -> Self {
         Self::of(b'c', tenant)
     }
 
-    /// FNV-1a, and a multiplication that spreads the last bytes over the upper half.
+    /// Hashes a name with FNV-1a, followed by a multiplication that mixes the last bytes into the
+    /// upper half.
     fn of(class: u8, name: &str) -> Self {
         let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
         let hash = name.bytes().fold(step(0xcbf2_9ce4_8422_2325, class), step);
@@ -39,8 +41,8 @@ impl Owner {
     }
 }
 
-/// Bytes by owner, as a count-min sketch: of fixed size, and without a lock. An owner appears larger than it is only
-/// if it shares both of its counters with others.
+/// The bytes charged to each owner, as a fixed-size, lock-free count-min sketch. An owner's total
+/// is overestimated only if it shares both of its counters with other owners.
 pub(super) struct Holdings(Box<[Counter]>);
 
 impl Default for Holdings {

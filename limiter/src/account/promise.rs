@@ -1,10 +1,13 @@
-//! Room for memory that something which was admitted will take without asking again.
+//! Reservations for memory that an already admitted object will allocate later without another
+//! admission check.
 
 use super::{Account, signed};
 
-/// Bytes that count as [needed](Account::needed) until this is dropped. The default is empty.
+/// Reserved bytes that count as [needed](Account::needed) until this value is dropped. The default
+/// reserves nothing.
 ///
-/// A charge could not do that: what the process does not have yet would be taken off [`Kind::Other`](super::Kind::Other).
+/// A charge would not work for this. Memory that is not allocated yet would be subtracted from the
+/// measured remainder, [`Kind::Other`](super::Kind::Other).
 #[derive(Debug, Default)]
 pub struct Promise {
     account: Option<Account>,
@@ -12,7 +15,8 @@ pub struct Promise {
 }
 
 impl Promise {
-    /// Changes what is promised, whatever the account's level. The promise stays with its first account.
+    /// Sets the reserved bytes, regardless of memory pressure. The reservation stays with the first
+    /// account that it was set on.
     #[inline]
     pub fn set(&mut self, account: &Account, bytes: u64) {
         if bytes != self.bytes {
