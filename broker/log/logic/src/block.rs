@@ -1,18 +1,18 @@
-//! The block: what one group commit writes.
+//! The log block: the unit that one group commit writes.
 //!
-//! A block is 4096-aligned: a 64-byte header, then framed records, then zeros up to the next page.
+//! A block is 4096-byte aligned: a 64-byte header, then framed records, then zeros up to the next page.
 //!
 //! ```text
 //! header  magic u32 | version u16 | 0 u16 | header crc u32 | shard u32 | epoch u64 | seq u64 | synced u64
 //!         | payload_len u32 | record_count u32 | salt u32 | nonce u64 | zeros up to 64
 //! record  len u32 | crc32c u32 | body (len bytes)
 //! ```
-//! All numbers are little endian. A record's checksum covers its length and its body and starts from the block's salt.
-//! Segment files are recycled, so a block that was only partly written can be followed by records of an older block at
-//! the very same offsets: the salt is new for every block, so those records fail their checksums.
+//! All numbers are little endian. A record's checksum covers its length and body, and is seeded with the block's salt. Segment files are
+//! recycled, so a partly written block can be followed by records of an older block at the same offsets. The salt differs for every block,
+//! so those stale records fail their checksums.
 //!
-//! Recycled files also hold old messages, whose bytes a producer chose. The nonce is a random number that no client
-//! learns: a header is valid only with the nonce of its segment, and the salts derive from it. Before format 3 it is 0.
+//! Recycled files also contain old messages, whose bytes a producer chose. The nonce is a random number that is never revealed to clients:
+//! a header is valid only with its segment's nonce, and the salts are derived from it. Before format 3 the nonce is 0.
 
 use std::fmt;
 use std::ops::Range;
@@ -32,17 +32,17 @@ use pool::{Pooled, size_class};
 
 /// Alignment and size granularity of blocks, in bytes: the page of direct IO.
 pub const PAGE: usize = 4096;
-/// Bytes of a block's header.
+/// Size of a block header, in bytes.
 pub const HEADER_LEN: usize = 64;
-/// Bytes that frame one record.
+/// Size of a record's frame (length and checksum), in bytes.
 pub const FRAME_LEN: usize = 8;
-/// The largest block, padding included, in bytes.
+/// Maximum size of a block including padding, in bytes.
 pub const BLOCK_LEN_MAX: usize = 256 << 20;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCHK");
 const VERSION: u16 = 1;
 const FIRST_CAPACITY: usize = 64 << 10;
-/// Blocks that take more memory than this are never copied, in bytes.
+/// Blocks that use more memory than this many bytes are never copied by `Block::compact`.
 const COMPACT_MAX: usize = 16 * PAGE;
 
 /// Rounds `len` up to whole pages.
@@ -50,16 +50,16 @@ pub const fn padded(len: usize) -> usize {
     len.div_ceil(PAGE) * PAGE
 }
 
-/// Why bytes are not a block, or where a block stops being intact.
+/// An error from parsing or verifying a log block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
-    /// Fewer bytes than a header or than the header promises.
+    /// The data is shorter than a block header, or than the length that the header declares.
     #[error("the file ends inside the block")]
     Short,
-    /// The first bytes are not a block's.
+    /// The data does not start with the block magic number.
     #[error("no block begins here")]
     Magic,
-    /// Written by another version of the format.
+    /// The block was written with an unknown block format version.
     #[error("block format version {0} is not known (this build reads version {VERSION})")]
     Version(u16),
     /// The header's checksum does not match.
@@ -68,13 +68,13 @@ pub enum BlockError {
     /// The header states a size above [`BLOCK_LEN_MAX`].
     #[error("the block header states an impossible size")]
     Size,
-    /// A record's length leads out of the payload.
+    /// A record's length extends past the end of the block's payload.
     #[error("a record's length leads out of its block")]
     RecordLength,
     /// A record's checksum does not match.
     #[error("a record's checksum does not match")]
     RecordChecksum,
-    /// The number of records is not the one in the header.
+    /// The number of records differs from the count in the header.
     #[error("the block holds another number of records than its header states")]
     RecordCount,
     /// The bytes after the last record are not zero.
@@ -106,8 +106,9 @@ impl fmt::Debug for BlockBuilder {
 }
 
 impl BlockBuilder {
-    /// An empty block that may grow to `len_max` bytes, header and padding included (at most [`BLOCK_LEN_MAX`], at
-    /// least one page). Memory is taken at the first record, 64 KiB first and then doubling, unless it is presized.
+    /// Creates an empty block that may grow to `len_max` bytes including header and padding (clamped between one page and
+    /// [`BLOCK_LEN_MAX`]). Unless the block is presized, memory is allocated at the first record, starting with 64 KiB and doubling as
+    /// needed.
     pub fn new(pool: &BufferPool, len_max: usize) -> Self {
         let max = len_max.clamp(PAGE, BLOCK_LEN_MAX) / PAGE * PAGE;
         let pool = pool.clone();
@@ -123,13 +124,13 @@ impl BlockBuilder {
         }
     }
 
-    /// Takes memory for about `len` bytes at once, so that a large block is not copied at each doubling.
+    /// Allocates about `len` bytes up front, so that a large block is not copied each time its buffer doubles.
     pub(super) fn presize(&mut self, len: usize) {
         self.reserve(len.next_power_of_two().min(self.max));
     }
 
-    /// Copies one record in, its body given in parts. Returns the record's offset in the block, or `None` when it does
-    /// not fit any more (see [`BlockBuilder::fits`]); the block is then unchanged.
+    /// Appends one record whose body is the concatenation of `parts`. Returns the record's offset in the block, or `None` if it does not
+    /// fit (see [`BlockBuilder::fits`]), in which case the block is unchanged.
     #[inline]
     pub fn append(&mut self, parts: &[&[u8]]) -> Option<u32> {
         self.append_verified(parts, Verified::default())
@@ -160,7 +161,7 @@ impl BlockBuilder {
             put_at(record, at, part);
             at += part.len();
         }
-        // The length is written to the checksum's field for a moment, so that one pass covers it and the body.
+        // Temporarily write the length into the checksum field, so that one contiguous pass checksums both the length and the body.
         put_at(record, 4, &len);
         let crc = tail.checksum(self.salt, record.get(4..).unwrap_or_default());
         put_at(record, 0, &len);
@@ -176,7 +177,7 @@ impl BlockBuilder {
         body.saturating_add(FRAME_LEN).saturating_add(self.len) <= self.max
     }
 
-    /// Bytes used so far, header included, padding not.
+    /// Returns the number of bytes used so far, including the header and excluding padding.
     #[allow(clippy::len_without_is_empty)]
     pub fn len(&self) -> usize {
         self.len
@@ -187,21 +188,20 @@ impl BlockBuilder {
         self.records == 0
     }
 
-    /// Records appended so far.
+    /// Returns the number of records appended so far.
     pub fn records(&self) -> u32 {
         self.records
     }
 
-    /// Bytes of memory the open block holds.
+    /// Returns the memory allocated for the open block, in bytes.
     pub fn retained(&self) -> usize {
         self.buf.as_ref().map_or(0, AlignedBuf::footprint)
     }
 
     /// Finishes the block: writes the header and zeroes the padding.
     ///
-    /// `seq` is the block's number in its shard (first is 1), `synced` the prefix that is synced at this moment, see
-    /// [`super::wal::Wal::synced`]. A block that uses less than half of its memory moves to a smaller buffer, so that
-    /// small blocks hold little.
+    /// `seq` is the block's number in its shard, starting at 1. `synced` is the last block that is currently synced; see
+    /// [`super::wal::Wal::synced`]. A block that uses less than half of its buffer is moved to a smaller one to save memory.
     pub fn seal(mut self, epoch: u64, shard: u32, seq: u64, synced: u64) -> Block {
         let whole = padded(self.len);
         invariant!(seq > 0 && synced < seq, "block {seq} calls {synced} synced");
@@ -270,7 +270,7 @@ impl Drop for BlockBuilder {
     }
 }
 
-/// What a block's first 64 bytes state.
+/// The decoded 64-byte header of a log block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockHeader {
     /// The shard that the block belongs to.
@@ -281,13 +281,13 @@ pub struct BlockHeader {
     pub seq: u64,
     /// All blocks of the shard up to this one were synced when this block was submitted.
     pub synced: u64,
-    /// Bytes of framed records after the header.
+    /// Total size of the framed records after the header, in bytes.
     pub payload_len: u32,
     /// Number of records.
     pub records: u32,
-    /// Start value of the records' checksums.
+    /// The seed for the records' checksums.
     pub salt: u32,
-    /// The random number of the block's epoch.
+    /// The random nonce of the block's epoch, which distinguishes real headers from message bytes that imitate one.
     pub nonce: u64,
 }
 
@@ -321,7 +321,7 @@ impl BlockHeader {
         Ok(header)
     }
 
-    /// Bytes of the whole block, header and padding included.
+    /// Returns the size of the whole block in bytes, including header and padding.
     pub fn padded_len(&self) -> usize {
         padded(HEADER_LEN + self.payload_len as usize)
     }
@@ -364,7 +364,7 @@ pub fn u64_at(raw: &[u8], at: usize) -> u64 {
         .map_or(0, |r| u64::from_le_bytes(*r))
 }
 
-/// Copies `data` to `at`, where there has to be room for it.
+/// Copies `data` into `raw` at offset `at`. `raw` must be large enough.
 #[inline]
 pub fn put_at(raw: &mut [u8], at: usize, data: &[u8]) {
     let room = raw.len();
@@ -383,7 +383,7 @@ pub struct Block {
     is_salvaged: bool,
 }
 
-/// The outcome of reading a block: its intact records, and what is wrong after them, if anything.
+/// The result of parsing a block: its intact records, and the damage that follows them, if any.
 #[derive(Debug, Clone)]
 pub struct ParsedBlock {
     /// The block, cut to its longest prefix of intact records.
@@ -397,7 +397,7 @@ pub struct ParsedBlock {
 pub struct BlockDamage {
     /// Offset in the block, in bytes.
     pub offset: u32,
-    /// What is wrong there.
+    /// The kind of damage at that offset.
     pub what: BlockError,
 }
 
@@ -409,8 +409,8 @@ impl ParsedBlock {
 }
 
 impl Block {
-    /// Reads a block from the start of `bytes`, which may be longer or shorter than it. Every record's checksum is
-    /// verified. An error means that not even the header can be trusted.
+    /// Parses a block from the start of `bytes`, which may be longer or shorter than the block, and verifies every record's checksum.
+    /// Returns an error only if the header itself is invalid.
     pub fn parse(bytes: Bytes) -> Result<ParsedBlock, BlockError> {
         let header = BlockHeader::decode(&bytes)?;
         let whole = header.padded_len();
@@ -470,7 +470,7 @@ impl Block {
         &self.bytes
     }
 
-    /// The header. After a cut, `payload_len` and `records` state what was kept.
+    /// Returns the header. After a truncation, `payload_len` and `records` describe only the part that was kept.
     pub fn header(&self) -> &BlockHeader {
         &self.header
     }
@@ -480,7 +480,7 @@ impl Block {
         self.header.seq
     }
 
-    /// Bytes of framed records.
+    /// Returns the total size of the framed records, in bytes.
     #[inline]
     pub fn payload_len(&self) -> u32 {
         self.header.payload_len
@@ -491,13 +491,13 @@ impl Block {
         self.header.records
     }
 
-    /// Bytes of memory that the block keeps alive as long as one slice of it lives.
+    /// Returns the memory in bytes that stays allocated as long as any slice of the block is alive.
     pub fn retained(&self) -> usize {
         self.retained
     }
 
-    /// A copy of a small block without padding, if that takes less than half the memory. A block that is only read
-    /// needs neither alignment nor whole pages.
+    /// Returns an unpadded copy of a small block, if the copy needs less than half the memory. A block that is only read needs neither
+    /// alignment nor padding.
     pub fn compact(&self) -> Option<Self> {
         let len = HEADER_LEN + self.header.payload_len as usize;
         let pays = self.retained <= COMPACT_MAX && len < self.retained / 2;
@@ -519,7 +519,7 @@ impl Block {
         Ok(self.bytes.slice(range))
     }
 
-    /// All records in order: offset of the frame, and where the body lies in [`Block::bytes`].
+    /// Iterates over all records in order, yielding each frame's offset and the range of its body in [`Block::bytes`].
     pub fn records(&self) -> Records<'_> {
         Records {
             block: self,

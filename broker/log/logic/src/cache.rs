@@ -1,4 +1,4 @@
-//! Blocks in memory: those that are not committed yet, and those that were read last.
+//! The in-memory cache of log blocks: uncommitted blocks, and recently used committed blocks.
 
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
@@ -13,20 +13,22 @@ use super::record::{TopicId, entry_data, entry_head, entry_of};
 use crate::block::{Block, FRAME_LEN, HEADER_LEN, u32_at};
 use vela_base::invariant::{broken, invariant, subtract};
 
-/// Records that a read scans before it uses the block's index instead.
+/// Number of records that a lookup scans linearly before it builds and uses the block's index.
 const SCAN_MAX: usize = 64;
-/// Records that a read scans if the block has an index already.
+/// Number of records that a lookup scans linearly if the block already has an index.
 const SCAN_INDEXED: usize = 4;
 
-/// Bytes that a cached block takes beside its own memory: its slots in the table, of which up to half is free, and in
-/// the queue, its reference count, and the allocator's overhead. For a block of one small entry that is more than the
-/// block itself.
+/// Memory overhead per cached block, in bytes: its slots in the hash table (which may be half
+/// empty) and in the eviction queue, its reference count, and allocator overhead. For a block with
+/// one small entry this exceeds the block's own size.
 pub(super) const SLOT_COST: usize = 2 * size_of::<(u64, Slot)>() + 2 * size_of::<u64>() + 48;
-/// Slots that the table keeps however few blocks it holds.
+/// The hash table is never shrunk below this number of slots.
 const SLOTS_MIN: usize = 1024;
-/// The cache loses one byte of its growth for so many that are committed.
+/// The cache's extra capacity (`growth`) shrinks by one byte for every `RELAX_PART` bytes
+/// committed.
 const RELAX_PART: usize = 8;
-/// Blocks that are remembered as read. A full set is cleared.
+/// Maximum number of blocks remembered as having been read from disk. The set is cleared when it is
+/// full.
 const READ_BACK_MAX: u64 = 16_384;
 
 /// The topic and position of an entry, and the offset of its record in the block.
@@ -37,7 +39,7 @@ type IndexEntry = (TopicId, Position, u32);
 pub(super) struct FoundEntry {
     /// The entry's bytes in the block.
     pub(super) data: Range<usize>,
-    /// Where the following record begins.
+    /// Offset of the next record in the block.
     pub(super) next_offset: u32,
 }
 
@@ -45,11 +47,12 @@ pub(super) struct FoundEntry {
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) block: Block,
-    /// Every entry of the block, in order; built when a read had to scan many records. A block shared by many topics
-    /// would otherwise be scanned from end to end for each of them.
+    /// A sorted index of the block's entries, built once a lookup has had to scan many records.
+    /// Without it, a block shared by many topics would be scanned in full for each topic.
     index: Vec<IndexEntry>,
     pinned: bool,
-    /// Read (or new) since it was last due for eviction.
+    /// The second-chance flag: whether the block was added or read since it was last considered for
+    /// eviction.
     used: bool,
 }
 
@@ -72,7 +75,7 @@ impl Slot {
         (offset as usize >= HEADER_LEN && stop <= end).then_some(start..stop)
     }
 
-    /// The entry, if its record is at `offset` or one of the next `steps`.
+    /// Scans for an entry in the record at `offset` and in the next `steps` records.
     #[inline]
     fn scan(
         &self,
@@ -123,7 +126,8 @@ impl Slot {
         self.scan(offset, 0, topic, at)
     }
 
-    /// A salvaged block has other offsets than the stored one, so a reader must not keep any.
+    /// Looks up an entry in a block salvaged from damage. Its offsets differ from the stored
+    /// block's, so no usable next offset is returned.
     #[cold]
     fn look_up_salvaged(&self, topic: TopicId, at: Position) -> Option<FoundEntry> {
         Some(FoundEntry {
@@ -133,25 +137,28 @@ impl Slot {
     }
 }
 
-/// Blocks by number. Uncommitted blocks are pinned. Of the others, the recently used ones are kept within a byte limit,
-/// by the second-chance algorithm. The newest block is kept whatever its size, so that its reader can be served.
+/// A cache of log blocks by block number. Uncommitted blocks are pinned. Committed blocks are
+/// evicted with the second-chance algorithm to stay within a byte limit. The newest block is kept
+/// regardless of its size, so that its reader can be served.
 #[derive(Debug)]
 pub struct BlockCache {
     slots: FxHashMap<u64, Slot>,
-    /// Evictable blocks, the next candidate first.
+    /// The numbers of the evictable blocks, with the next eviction candidate first.
     queue: VecDeque<u64>,
     bytes: usize,
-    /// The bytes, among `bytes`, of pinned blocks; they do not count against `bytes_max`.
+    /// The part of `bytes` that pinned blocks use. It does not count against `bytes_max`.
     pinned_bytes: usize,
     bytes_max: usize,
-    /// What it may take beyond that at present.
+    /// Extra capacity in bytes beyond `bytes_max`, granted when blocks are read from disk
+    /// repeatedly.
     growth: usize,
-    /// The low bits of the numbers of blocks that were read from the disk.
+    /// The low 32 bits of the numbers of the blocks that were read from disk.
     read_back: RoaringBitmap,
 }
 
 impl BlockCache {
-    /// An empty cache for at most `bytes_max` bytes beside pinned blocks and the last one.
+    /// Creates an empty cache with a limit of `bytes_max` bytes, not counting pinned blocks and the
+    /// newest block.
     pub fn new(bytes_max: usize) -> Self {
         Self {
             slots: FxHashMap::default(),
@@ -193,8 +200,8 @@ impl BlockCache {
         self.evict();
     }
 
-    /// The block is committed: it may be evicted from now on, and a small one no longer needs memory that can be
-    /// written to disk.
+    /// Unpins a block once it is committed, which allows its eviction. A small block is compacted,
+    /// because it no longer needs an aligned buffer for writing.
     pub fn unpin(&mut self, seq: u64) {
         let Some(slot) = self.slots.get_mut(&seq).filter(|slot| slot.pinned) else {
             broken!("block {seq} is committed, and the cache does not keep it for that");
@@ -223,7 +230,7 @@ impl BlockCache {
         self.bytes
     }
 
-    /// The part of [`Self::bytes`] that committed blocks take.
+    /// Returns the part of [`Self::bytes`] that committed blocks use.
     pub fn committed_bytes(&self) -> usize {
         invariant!(
             self.pinned_bytes <= self.bytes,
@@ -234,7 +241,7 @@ impl BlockCache {
         self.bytes.saturating_sub(self.pinned_bytes)
     }
 
-    /// Bytes of memory that the slots take.
+    /// Returns the memory used by the hash table and the eviction queue, in bytes.
     #[cfg(test)]
     pub(super) fn table_bytes(&self) -> usize {
         self.slots.capacity() * 8 / 7 * (size_of::<(u64, Slot)>() + 1)
@@ -251,8 +258,8 @@ impl BlockCache {
         self.slots.is_empty()
     }
 
-    /// The block, and the entry in it; searched from the record at `offset`, then everywhere. `None` if the block is
-    /// not cached.
+    /// Looks up block `seq` and the entry at `at` in it, searching from the record at `offset`
+    /// first and then the whole block. Returns `None` if the block is not cached.
     #[inline]
     pub(super) fn find(
         &mut self,
@@ -285,7 +292,7 @@ impl BlockCache {
         Some((&slot.block, found))
     }
 
-    /// Evicts what is left of damaged blocks.
+    /// Evicts all blocks that were salvaged from damaged blocks.
     pub(super) fn evict_salvaged(&mut self) {
         for (_, slot) in self.slots.extract_if(|_, slot| slot.block.is_salvaged()) {
             subtract!(self.bytes, slot.bytes(), "bytes of the cache");
@@ -293,8 +300,9 @@ impl BlockCache {
         self.queue.retain(|seq| self.slots.contains_key(seq));
     }
 
-    /// Adds a block from the disk. If it was read before, the cache grows by its size, up to `growth_max` in all. A single
-    /// pass over a backlog gains nothing from more memory.
+    /// Adds a block that was read from disk. If the block was read before, the cache's capacity
+    /// grows by its size, up to `growth_max` in total. A single pass over a backlog would gain
+    /// nothing from more memory.
     pub(super) fn insert_read(&mut self, block: Block, growth_max: usize) {
         if self.read_back.len() >= READ_BACK_MAX {
             self.read_back.clear();

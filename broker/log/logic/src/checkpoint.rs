@@ -1,4 +1,5 @@
-//! The state of a shard in one piece, so that recovery need not replay the log from its beginning.
+//! Checkpoints: snapshots of a shard's state, so that recovery need not replay the log from its
+//! beginning.
 
 mod encoder;
 
@@ -14,28 +15,34 @@ use super::{AckState, CursorState, Format, Sequence, Sequences, ShardState, Topi
 
 const MAGIC: u32 = u32::from_le_bytes(*b"VCKP");
 pub(crate) const VERSION: u32 = 8;
-/// Has no redelivery counts.
+/// Checkpoint version without redelivery counts.
 pub(crate) const VERSION_7: u32 = 7;
-/// Without catalogs and bitmaps; still read, and written for a cluster that is not upgraded.
+/// Checkpoint version without catalogs and bitmaps. Still readable, and written for a cluster that
+/// is not upgraded.
 const VERSION_6: u32 = 6;
-/// Without transactions; still read.
+/// Checkpoint version without transactions. Still readable.
 const VERSION_5: u32 = 5;
-/// Without tables, and without sorted and trimmed entries of ledgers; still read.
+/// Checkpoint version without tables, and without the sorted and trimmed prefixes of ledgers. Still
+/// readable.
 pub(crate) const VERSION_4: u32 = 4;
-/// Without the source ledgers of replicators and the index of broker entry metadata; still read.
+/// Checkpoint version without the source ledgers of replicators and the broker entry metadata
+/// index. Still readable.
 const VERSION_3: u32 = 3;
-/// Without the sizes of extents and the times at which ledgers were closed; still read.
+/// Checkpoint version without extent sizes and ledger closing times. Still readable.
 pub(crate) const VERSION_2: u32 = 2;
-/// The first version, without the sequence ids of deduplication; still read.
+/// The first checkpoint version, without deduplication sequence ids. Still readable.
 const VERSION_1: u32 = 1;
 
-/// Bytes that one range of acknowledged entries takes in a checkpoint up to version 6: first position and last entry.
+/// Encoded size in bytes of one acknowledged range (first position and last entry id) in
+/// checkpoints up to version 6.
 pub const RANGE_BYTES: u64 = 24;
 
-/// The checkpoint of a shard whose state reflects every record of the blocks up to `seq`, and none after it.
+/// Encodes the checkpoint of a shard whose state reflects exactly the records in the blocks up to
+/// `seq`.
 ///
-/// [`super::ShardLog::cut`] returns such a number. Store the checkpoint only when that block is committed: a checkpoint
-/// must not be ahead of the log. `topics` are all that are not live in a catalog of `tables`.
+/// [`super::ShardLog::cut`] returns such a block number. Store the checkpoint only after that block
+/// is committed, because a checkpoint must not be ahead of the log. `topics` must be all topics
+/// that are not live in a catalog of `tables`.
 pub fn encode<'a>(
     seq: u64,
     next_topic: TopicId,
@@ -45,7 +52,7 @@ pub fn encode<'a>(
     encode_as(Format::default(), seq, next_topic, tables, topics)
 }
 
-/// [`encode`] in a format that may be older.
+/// Like [`encode`], but for the given storage format, which may be an older one.
 pub fn encode_as<'a>(
     format: Format,
     seq: u64,
@@ -61,23 +68,25 @@ pub fn encode_as<'a>(
     encoder.finish()
 }
 
-/// Reads a checkpoint: the block number it covers, and the state. Never panics.
+/// Decodes a checkpoint, and returns the last block that it covers and the shard's state. Never
+/// panics.
 ///
 /// # Errors
-/// [`Malformed`] if the bytes are damaged or of another version.
+/// Returns [`Malformed`] if the bytes are damaged or have an unknown version.
 pub fn decode(bytes: &[u8]) -> Result<(u64, ShardState), Malformed> {
     decode_into(bytes, ShardState::default(), ShardState::add)
 }
 
-/// The block number that a checkpoint covers. Only one topic is in memory at a time.
+/// Verifies that a checkpoint can be decoded, and returns the last block that it covers. Holds only
+/// one topic in memory at a time.
 ///
 /// # Errors
-/// As [`decode`].
+/// Same as [`decode`].
 pub fn verify(bytes: &[u8]) -> Result<u64, Malformed> {
     decode_into(bytes, ShardState::default(), |_, _| {}).map(|(seq, _)| seq)
 }
 
-/// [`decode`] into an empty state. `add` gets each topic.
+/// Like [`decode`], but decodes into the empty state `shard` and passes each topic to `add`.
 pub(crate) fn decode_into(
     bytes: &[u8],
     mut shard: ShardState,
@@ -120,7 +129,7 @@ pub(crate) fn decode_into(
     Ok((seq, shard))
 }
 
-/// Reads the fields after a topic's name.
+/// Decodes the fields of a topic's state that follow its id and name.
 pub(crate) fn decode_unnamed(
     r: &mut Reader<'_>,
     version: u32,
@@ -201,7 +210,7 @@ mod tests {
         let mut newer = bytes.clone();
         newer[4] = 9;
         assert_eq!(decode(&newer), Err(Malformed::Version(9)));
-        // Topics the shard never numbered.
+        // A topic id that the shard never assigned, or a duplicate id, must be rejected.
         let topic = TopicState::new(3, "t", 0);
         for bytes in [
             encode(7, 3, &Tables::default(), [&topic]),
@@ -227,7 +236,8 @@ mod tests {
             prop_assert!(decode(&bytes[..cut.index(n)]).is_err());
             bytes[at.index(n)] ^= flip;
             prop_assert!(decode(&bytes).is_err());
-            // Damage with a valid checksum (a faulty writer) is an error or some state, never a panic.
+            // Corrupt data with a valid checksum (from a faulty writer) may fail or decode to some
+            // state, but must never panic.
             let crc = crc32c::crc32c(&bytes[..n - 4]).to_le_bytes();
             bytes[n - 4..].copy_from_slice(&crc);
             let _ = decode(&bytes);

@@ -1,9 +1,10 @@
-//! Cursors: which entries of a topic one subscription has acknowledged.
+//! Cursors: the record of which entries of a topic a subscription has acknowledged.
 //!
-//! A cursor is a mark-delete position (everything up to it is acknowledged), the acknowledged entries beyond it as
-//! a set, and for entries that are acknowledged in part the set of batch indexes still open. All methods take the
-//! topic's [`Ledgers`], because only they know which entry follows which. Calls must be made in the order of the log's
-//! records; then replaying the records gives the same state.
+//! A cursor consists of a mark-delete position (everything up to it is acknowledged), the set of
+//! individually acknowledged entries after it, and the unacknowledged batch indexes of partly
+//! acknowledged entries. All methods take the topic's [`Ledgers`], which define the order of
+//! entries. Calls must be made in the order of the log's records, so that replaying the records
+//! produces the same state.
 
 mod partials;
 mod redeliveries;
@@ -17,24 +18,25 @@ use super::positions::{Counted, following};
 use super::{Ledgers, Position, PositionSet};
 use vela_base::invariant::invariant;
 
-/// With debug assertions, a cursor with up to this many ack sets is verified after each change.
+/// With debug assertions, a cursor with at most this many ack sets is verified after each change.
 const CHECKED_MAX: usize = 64;
 
-/// Batch indexes of an entry: bit 1 is still unacknowledged, as `CommandAck.message_id.ack_set` counts them. Zero words
-/// at the end are left out.
+/// A bitset of an entry's batch indexes in which a set bit means unacknowledged, as in
+/// `CommandAck.message_id.ack_set`. Trailing zero words are omitted.
 pub type AckSet = Box<[i64]>;
 
-/// What an acknowledgment changed.
+/// The effect of an acknowledgment on a cursor.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct Outcome {
-    /// Something became acknowledged for good: the entry, or for a cumulative acknowledgment at least one position.
+    /// Whether the entry became fully acknowledged or, for a cumulative acknowledgment, at least
+    /// one entry did.
     pub newly_acked: bool,
-    /// Batch indexes that this call cleared in an entry acknowledged in part; the rest of the batch when it became
-    /// whole by [`AckState::ack_partial`].
+    /// Number of batch indexes that this call newly acknowledged. If [`AckState::ack_partial`]
+    /// completed the entry, this is the remainder of the batch.
     pub cleared: u32,
 }
 
-/// A cumulative acknowledgment of a position before the mark-delete position.
+/// The error for a cumulative acknowledgment of a position before the mark-delete position.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
     "Mark deleting an already mark-deleted position. Current mark-delete: {mark_delete} -- attempted mark delete: {to}"
@@ -46,20 +48,22 @@ pub struct AlreadyMarkDeleted {
     pub to: Position,
 }
 
-/// What one cursor has acknowledged, and how often the other entries were redelivered.
+/// The acknowledgment state of a cursor, and the redelivery counts of its unacknowledged entries.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AckState {
     mark_delete: Position,
-    /// The acknowledged entries beyond the mark-delete position. All of them exist.
+    /// The individually acknowledged entries after the mark-delete position. Contains only entries
+    /// that exist.
     acked: PositionSet,
-    /// Open batch indexes of entries beyond the mark-delete position that are not in `acked`.
+    /// The unacknowledged batch indexes of partly acknowledged entries, which are after the
+    /// mark-delete position and not in `acked`.
     partial: Partials,
-    /// Only of entries that exist and are not acknowledged as a whole.
+    /// Redelivery counts, kept only for entries that exist and are not fully acknowledged.
     redeliveries: Redeliveries,
 }
 
 impl AckState {
-    /// A cursor that has acknowledged everything up to `mark_delete` and nothing else.
+    /// Creates a cursor that has acknowledged exactly the entries up to `mark_delete`.
     pub const fn new(mark_delete: Position) -> Self {
         Self {
             mark_delete,
@@ -69,25 +73,26 @@ impl AckState {
         }
     }
 
-    /// Everything up to here is acknowledged.
+    /// Returns the mark-delete position, up to which all entries are acknowledged.
     pub const fn mark_delete(&self) -> Position {
         self.mark_delete
     }
 
-    /// Approximate bytes on the heap, in constant time.
+    /// Returns the approximate heap usage in bytes, in constant time.
     #[inline]
     pub fn bytes(&self) -> usize {
         let counts = self.redeliveries.pages().map_or(0, Partials::bytes);
         self.acked.bytes() + self.partial.bytes() + counts
     }
 
-    /// The redelivery counts. As in Pulsar, that of a batch begins anew when another part of it is acknowledged.
+    /// Returns the redelivery counts. As in Pulsar, a batch's count is reset when more of its
+    /// messages are acknowledged.
     pub const fn redeliveries(&self) -> &Redeliveries {
         &self.redeliveries
     }
 
-    /// Sets the redelivery count of an entry. False, and nothing changes, if the count is 0, or the entry is acknowledged
-    /// or does not exist.
+    /// Sets the redelivery count of an entry. Returns false and changes nothing if the count is 0,
+    /// or if the entry is acknowledged or does not exist.
     pub fn set_redeliveries(&mut self, ledgers: &Ledgers, at: Position, count: u32) -> bool {
         let is_valid = count > 0 && !self.is_acked(at) && ledgers.contains(at);
         if is_valid {
@@ -96,18 +101,19 @@ impl AckState {
         is_valid
     }
 
-    /// Drops all redelivery counts, for a format that has none.
+    /// Drops all redelivery counts, for a storage format that cannot store them.
     pub fn forget_redeliveries(&mut self) {
         self.redeliveries = Redeliveries::NONE;
     }
 
-    /// Acknowledges one entry. The mark-delete position moves over all adjacent acknowledged entries, across ledger
-    /// ends and trimmed gaps. A position that is no entry changes nothing.
+    /// Acknowledges one entry. The mark-delete position advances over all adjacent acknowledged
+    /// entries, across ledger boundaries and trimmed gaps. A position without an entry is ignored.
     pub fn ack(&mut self, ledgers: &Ledgers, at: Position) -> Outcome {
         if at <= self.mark_delete || !ledgers.contains(at) {
             return Outcome::default();
         }
-        // The common case, an acknowledgment in order without ranges, touches no map.
+        // Fast path: an in-order acknowledgment on a cursor without individually acknowledged
+        // ranges touches no map.
         let newly_acked = if ledgers.next(self.mark_delete) == Some(at) {
             self.mark_delete = at;
             self.settle(ledgers);
@@ -121,8 +127,9 @@ impl AckState {
         }
     }
 
-    /// Acknowledges the entries from `first` to `last` of one ledger, as [`Self::ack`] of each would. False, and nothing
-    /// changes, unless all of them exist and none is acknowledged as a whole.
+    /// Acknowledges the entries from `first` to `last` of one ledger, like calling [`Self::ack`]
+    /// for each. Returns false and changes nothing unless all of them exist and none is fully
+    /// acknowledged.
     pub fn ack_run(&mut self, ledgers: &Ledgers, first: Position, last: Position) -> bool {
         if first <= self.mark_delete
             || first.ledger != last.ledger
@@ -143,12 +150,13 @@ impl AckState {
         is_new
     }
 
-    /// Acknowledges batch indexes of one entry: what is open afterwards is what was open *and* is set in `ack_set`,
-    /// whose missing words count as zero. With nothing left open the entry is acknowledged.
+    /// Acknowledges batch indexes of one entry. An index stays unacknowledged only if it was
+    /// unacknowledged before *and* its bit is set in `ack_set`, whose missing words count as zero.
+    /// If no index remains, the whole entry is acknowledged.
     ///
-    /// `batch_size` is the number of messages in the entry; bits beyond it are ignored. Pass it for any set that a
-    /// client sent: it also bounds the memory the set takes. Without it a first set counts as cleared only what lies
-    /// below its highest open bit.
+    /// `batch_size` is the number of messages in the entry; bits beyond it are ignored. Pass it for
+    /// any set received from a client, because it also bounds the set's memory. Without it, the
+    /// first set for an entry counts as cleared only the bits below its highest set bit.
     pub fn ack_partial(
         &mut self,
         ledgers: &Ledgers,
@@ -162,14 +170,15 @@ impl AckState {
         let (open, cleared) = match self.partial.get(at) {
             Some(stored) => {
                 let open = clip(ack_set, Some(stored), batch_size);
-                // Every bit that is open now was open before.
+                // The subtraction cannot underflow, because every bit set in `open` is also set in
+                // `stored`.
                 let cleared = count(stored) - count(&open);
                 (open, cleared)
             }
             None => {
                 let open = clip(ack_set, None, batch_size);
                 let all = batch_size.map_or_else(|| bit_len(&open), u64::from);
-                // The ack set was clipped to `all` bits.
+                // The subtraction cannot underflow, because the ack set was clipped to `all` bits.
                 let cleared = all - count(&open);
                 (open, cleared)
             }
@@ -180,7 +189,7 @@ impl AckState {
             if cleared > 0 {
                 self.redeliveries.remove(at, at);
             }
-            // A set that clears nothing is not worth keeping.
+            // Do not store an ack set that acknowledges no batch index.
             if cleared > 0 || batch_size.is_none() {
                 self.partial.insert(at, &open);
                 self.check();
@@ -193,14 +202,15 @@ impl AckState {
         }
     }
 
-    /// Acknowledges everything up to `to`; of entry `to` itself only what `ack_set` leaves out, if it is not empty.
+    /// Cumulatively acknowledges all entries up to `to`. If `ack_set` is not empty, entry `to` is
+    /// acknowledged only for the batch indexes whose bits are clear.
     ///
-    /// The mark-delete position never moves past the last existing entry, so future entries are never acknowledged in
-    /// advance.
+    /// The mark-delete position never moves past the last existing entry, so future entries are
+    /// never acknowledged in advance.
     ///
     /// # Errors
-    /// [`AlreadyMarkDeleted`] if `to` is before the mark-delete position. Repeating the mark-delete position changes
-    /// nothing and is no error.
+    /// Returns [`AlreadyMarkDeleted`] if `to` is before the mark-delete position. Acknowledging the
+    /// mark-delete position again is a no-op.
     pub fn ack_cumulative(
         &mut self,
         ledgers: &Ledgers,
@@ -233,8 +243,9 @@ impl AckState {
         Ok(outcome)
     }
 
-    /// Sets the cursor: everything up to `mark_delete` is acknowledged, nothing else is, and of `next_entry` only the
-    /// set bits are open. A set without open bits counts as none.
+    /// Resets the cursor so that exactly the entries up to `mark_delete` are acknowledged.
+    /// `next_entry` optionally gives a partly acknowledged entry with its unacknowledged batch
+    /// indexes; an empty set is ignored.
     pub fn reset(&mut self, mark_delete: Position, next_entry: Option<(Position, &[i64])>) {
         *self = Self::new(mark_delete);
         if let Some((at, ack_set)) = next_entry
@@ -247,7 +258,7 @@ impl AckState {
         }
     }
 
-    /// To be called after ledgers were trimmed: drops the state of the deleted entries.
+    /// Drops the state of deleted entries. Call this after ledgers were trimmed.
     pub fn trimmed(&mut self, ledgers: &Ledgers) {
         self.settle(ledgers);
     }
@@ -257,12 +268,12 @@ impl AckState {
         at <= self.mark_delete || self.acked.contains(at)
     }
 
-    /// The open batch indexes of an entry acknowledged in part.
+    /// Returns the unacknowledged batch indexes of a partly acknowledged entry.
     pub fn ack_set(&self, at: Position) -> Option<&[i64]> {
         self.partial.get(at)
     }
 
-    /// The first entry after `after` that is not acknowledged as a whole.
+    /// Returns the first entry after `after` that is not fully acknowledged.
     pub fn next_unacked(&self, ledgers: &Ledgers, after: Position) -> Option<Position> {
         let mut at = ledgers.next(after.max(self.mark_delete))?;
         while self.acked.contains(at) {
@@ -271,8 +282,9 @@ impl AckState {
         Some(at)
     }
 
-    /// The last position of `first`'s ledger up to which nothing from `first` on is acknowledged, not even in part. It
-    /// is before `first` if a part of that is. `first` must not be acknowledged as a whole.
+    /// Returns the end of the range that starts at `first`, stays in its ledger, and contains no
+    /// fully or partly acknowledged entry. The result is before `first` if that entry is partly
+    /// acknowledged. `first` must not be fully acknowledged.
     pub fn untouched_through(&self, first: Position) -> Position {
         let range = self.acked.next_present(first);
         let part = self.partial.next(first).map(|(at, _)| at);
@@ -281,14 +293,15 @@ impl AckState {
         touched.map_or(Position::new(first.ledger, i64::MAX), Position::before)
     }
 
-    /// The last entry beyond the mark-delete position that is acknowledged, as a whole or in part, or has a redelivery
-    /// count. No hole lies after it.
+    /// Returns the last entry after the mark-delete position that is fully or partly acknowledged
+    /// or has a redelivery count. There are no acknowledgment holes after it.
     pub fn last_touched(&self) -> Option<Position> {
         let counted = self.redeliveries.pages().and_then(Partials::last);
         self.acked.last().max(self.partial.last()).max(counted)
     }
 
-    /// Entries up to and including `last_confirmed` that are not acknowledged as a whole.
+    /// Returns the number of entries up to and including `last_confirmed` that are not fully
+    /// acknowledged.
     pub fn backlog(&self, ledgers: &Ledgers, last_confirmed: Position) -> u64 {
         let all = ledgers.entries_between(self.mark_delete, last_confirmed);
         let beyond = following(last_confirmed)..=Position::LATEST;
@@ -306,17 +319,20 @@ impl AckState {
         &self.acked
     }
 
-    /// The acknowledged ranges beyond the mark-delete position, in order: first and last entry of each, in one ledger.
+    /// Iterates in order over the individually acknowledged ranges, as first and last entry. Each
+    /// range lies within one ledger.
     pub fn ranges(&self) -> impl ExactSizeIterator<Item = (Position, Position)> {
         self.acked.ranges()
     }
 
-    /// The entries acknowledged in part, in order, with their open batch indexes.
+    /// Iterates in order over the partly acknowledged entries and their unacknowledged batch
+    /// indexes.
     pub fn partials(&self) -> impl ExactSizeIterator<Item = (Position, &[i64])> {
         Counted(self.partial.iter(), self.partial.len())
     }
 
-    /// Adds existing entries of one ledger beyond the mark-delete position. False if one of them is acknowledged.
+    /// Marks a range of existing entries in one ledger, after the mark-delete position, as
+    /// acknowledged. Returns false if any of them already was.
     fn insert(&mut self, first: Position, last: Position) -> bool {
         let is_new = self.acked.insert_new(first, last.entry);
         if is_new {
@@ -339,8 +355,8 @@ impl AckState {
         );
     }
 
-    /// Moves the mark-delete position over adjacent ranges, and drops the state of entries that it has passed or that
-    /// are deleted.
+    /// Advances the mark-delete position over adjacent acknowledged ranges, and drops the state of
+    /// entries that are now behind it or deleted.
     #[inline]
     fn settle(&mut self, ledgers: &Ledgers) {
         if !self.acked.is_empty() || !self.partial.is_empty() || !self.redeliveries.is_empty() {
@@ -366,7 +382,8 @@ impl AckState {
     }
 }
 
-/// Drops the bits that `stored` lacks, those from `batch_size` on, and zero words at the end. Usually there are none.
+/// Masks an ack set: clears the bits not set in `stored` and the bits from `batch_size` on, and
+/// drops trailing zero words. Usually nothing changes, so the input is borrowed.
 #[inline]
 fn clip<'a>(set: &'a [i64], stored: Option<&[i64]>, batch_size: Option<u32>) -> Cow<'a, [i64]> {
     let size = batch_size.map_or(u64::MAX, u64::from);
@@ -385,12 +402,12 @@ fn clip<'a>(set: &'a [i64], stored: Option<&[i64]>, batch_size: Option<u32>) -> 
     }
 }
 
-/// Open bits.
+/// Returns the number of set bits, which are the unacknowledged batch indexes.
 fn count(words: &[i64]) -> u64 {
     words.iter().map(|word| u64::from(word.count_ones())).sum()
 }
 
-/// Bits up to and including the highest open one.
+/// Returns the index of the highest set bit plus one, or 0 for an empty set.
 fn bit_len(words: &[i64]) -> u64 {
     words.last().map_or(0, |word| {
         words.len() as u64 * 64 - u64::from(word.leading_zeros())

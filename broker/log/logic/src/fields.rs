@@ -1,4 +1,5 @@
-//! Little-endian fields of records and checkpoints: written to a vector, read off untrusted bytes.
+//! Encoding and decoding of the little-endian fields of records and checkpoints. Decoding treats
+//! its input as untrusted.
 
 use super::Position;
 use super::record::Malformed;
@@ -15,7 +16,8 @@ pub(super) fn put_i64(out: &mut Vec<u8>, value: i64) {
     out.extend_from_slice(&value.to_le_bytes());
 }
 
-/// Lengths are 32 bits. No frame or block reaches 4 GiB; a list that did would be cut by [`Reader::end`] at recovery.
+/// Encodes a length as 32 bits. No frame or block reaches 4 GiB; a longer list would be rejected by
+/// [`Reader::end`] during recovery.
 pub(super) fn put_len(out: &mut Vec<u8>, len: usize) {
     put_u32(out, u32::try_from(len).unwrap_or(u32::MAX));
 }
@@ -42,7 +44,8 @@ pub(super) fn put_words(out: &mut Vec<u8>, words: &[i64]) {
     }
 }
 
-/// Seven bits in each byte, the lowest first. The high bit says that more follow.
+/// Encodes a varint: seven bits per byte, least significant first, with the high bit set if more
+/// bytes follow.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value as u8 | 0x80);
@@ -102,7 +105,8 @@ impl<'a> Reader<'a> {
         self.array().map(i64::from_le_bytes)
     }
 
-    /// A list's length, refused if so many items of at least `item` bytes cannot follow: damage must not allocate.
+    /// Reads a list length, and rejects it if the remaining input cannot hold that many items of at
+    /// least `item` bytes. This keeps damaged data from causing huge allocations.
     pub(super) fn count(&mut self, item: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
         if count > self.rest.len() / item {

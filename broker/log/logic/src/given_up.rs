@@ -1,16 +1,19 @@
-//! The unreadable entries of a topic that an operator has given up while the broker ran.
+//! The unreadable entries of a topic that an operator has told the running broker to skip (give
+//! up).
 //!
-//! They are a property of the topic: ranges in rising order, each a ledger, its first entry and its last one as little
-//! endian i64. No file is changed, so such an entry is an ordinary one again if its file comes back.
+//! They are stored in a topic property as ascending ranges, each encoded as ledger id, first entry
+//! id and last entry id in little-endian i64. No file is changed, so a skipped entry becomes
+//! readable again if its file is restored.
 
 use std::ops::RangeInclusive;
 
 use crate::block::u64_at;
 use crate::{Position, TopicState};
 
-/// The name of the property.
+/// The name of the topic property that lists the skipped unreadable entries.
 pub const PROPERTY: &str = "given-up";
-/// Ranges of a topic. More are refused: `vela repair` has no such limit.
+/// Maximum number of skipped ranges per topic. Further ranges are rejected; `vela repair` has no
+/// such limit.
 pub const GIVEN_UP_MAX: usize = 16_384;
 const RANGE_LEN: usize = 24;
 
@@ -29,7 +32,7 @@ fn decode(raw: &[u8; RANGE_LEN]) -> Run {
     Position::new(ledger, first)..=Position::new(ledger, last)
 }
 
-/// Whether an entry was given up.
+/// Returns whether the operator has given up (skipped) the unreadable entry at `at`.
 #[cold]
 pub fn contains(topic: &TopicState, at: Position) -> bool {
     let runs = stored(topic);
@@ -37,12 +40,13 @@ pub fn contains(topic: &TopicState, at: Position) -> bool {
     runs.get(index).is_some_and(|raw| decode(raw).contains(&at))
 }
 
-/// The last entry that was given up.
+/// Returns the last unreadable entry that the operator has given up.
 pub fn last(topic: &TopicState) -> Option<Position> {
     Some(*decode(stored(topic).last()?).end())
 }
 
-/// Appends a run, or joins it with the last one. It must not begin before that.
+/// Appends a range of entries, merging it with the last range if they touch. `run` must not start
+/// before the last range.
 pub fn push(runs: &mut Vec<Run>, run: Run) {
     match runs.last_mut() {
         Some(last) if run.start().before() <= *last.end() => {
@@ -52,7 +56,8 @@ pub fn push(runs: &mut Vec<Run>, run: Run) {
     }
 }
 
-/// The value of the property with `more` runs, and without those that are trimmed. `None` above [`GIVEN_UP_MAX`].
+/// Returns the new property value with the ranges in `more` added and trimmed ranges removed.
+/// Returns `None` if that exceeds [`GIVEN_UP_MAX`] ranges.
 pub fn with(topic: &TopicState, more: &[Run]) -> Option<Vec<u8>> {
     let mut all = Vec::from_iter(stored(topic).iter().map(decode).chain(more.iter().cloned()));
     all.retain(|run| topic.ledgers.contains(*run.end()));

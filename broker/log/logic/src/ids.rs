@@ -1,24 +1,29 @@
-//! Ledger ids: unique among all shards and starts of a broker, rising in each shard, and small.
+//! Allocates ledger ids that are unique across all shards and restarts of a broker, increasing
+//! within each shard, and small.
 //!
-//! Clients and Pulsar's own utilities pack a ledger id and an entry id into one 64-bit value, which leaves the ledger
-//! id 35 bits (`MessageIdUtils.getOffset`). So a start must not use up many ids: shard `s` of `n` assigns the ids `k *
-//! n + s`, and `k` continues from the value in the metadata store. Numbers are reserved there before they are assigned:
-//! some at the start, and more as soon as half of them are used.
+//! Clients and Pulsar's own utilities pack a ledger id and an entry id into one 64-bit value, which
+//! leaves 35 bits for the ledger id (`MessageIdUtils.getOffset`). A restart must therefore not use
+//! up many ids: shard `s` of `n` assigns the ids `k * n + s`, where the counter `k` continues from
+//! the value in the metadata store. Counter values are reserved there before use: one batch at
+//! startup, and another whenever half of the last batch is used.
 
 use bytes::Bytes;
 
 use vela_base::invariant::{broken, invariant};
 
-/// Numbers that a start reserves at least. A shard can open half as many ledgers while it waits for the metadata store.
+/// Minimum number of ledger ids that a shard reserves at startup. It can open half as many ledgers
+/// while waiting for the next reservation from the metadata store.
 pub const RESERVED_MIN: u64 = 1 << 14;
 
-/// The lowest ledger id of a cluster, below 2^31. A client that fails over still has the message ids of another cluster, and
-/// those must not name entries here. The default name keeps its small ids, since the clusters of a pair have different names.
-/// The time of the start tells a rebuilt cluster from its predecessor.
+/// Returns the lowest ledger id for the cluster `name`, which is below 2^31. A client that fails
+/// over still holds message ids of another cluster, and those must not match entries here. The
+/// default name keeps small ids, since paired clusters have different names. The start time
+/// distinguishes a rebuilt cluster from its predecessor.
 pub fn floor_of_cluster(name: &str, wall_ms: u64) -> i64 {
     match name {
         "standalone" => 0,
-        // The factor spreads similar names. The first term is beyond what the default name begins with.
+        // The multiplier spreads out similar names. The first term keeps the result above the ids
+        // that the default name starts with.
         _ => {
             (1 << 30)
                 + i64::from(crc32c::crc32c(name.as_bytes()).wrapping_mul(0x9e37_79b9) >> 3)
@@ -27,34 +32,36 @@ pub fn floor_of_cluster(name: &str, wall_ms: u64) -> i64 {
     }
 }
 
-/// No id is reserved.
+/// The error returned when a shard has no reserved ledger id left.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error("no ledger id is reserved: the metadata store has not answered yet")]
 pub struct NoneReserved;
 
-/// The ledger ids of one shard.
+/// The ledger id allocator of one shard.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct LedgerIds {
     shard: u64,
     shards: u64,
-    /// The first number of this start.
+    /// The first counter value used since the broker started.
     first: u64,
     next: u64,
-    /// Numbers below this one are reserved.
+    /// Exclusive upper bound of the reserved counter values.
     end: u64,
-    /// The size of the next reservation.
+    /// The number of ids to request in the next reservation.
     more: u64,
-    /// Half of the last reservation is used, and no more was requested since the last id was assigned.
+    /// Whether a new reservation is due: half of the last one is used, and none was requested since
+    /// the last id was assigned.
     short: bool,
-    /// A reservation of the numbers below this one is in progress.
+    /// The upper bound of the reservation in progress, if any.
     requested: Option<u64>,
 }
 
 impl LedgerIds {
-    /// The ids of shard `shard` of `shards` from this start on, and what the store must hold under the shard's key before
-    /// the first is assigned.
+    /// Creates the allocator for shard `shard` of `shards`. Also returns the value that must be
+    /// written to the shard's metadata key before the first id is assigned.
     ///
-    /// `stored` is the key's current value. No id below `floor` is assigned. `reserve` numbers are reserved.
+    /// `stored` is the key's current value. No id below `floor` is assigned. `reserve` is the
+    /// number of ids to reserve.
     pub fn begin(
         shard: u32,
         shards: u32,
@@ -81,10 +88,11 @@ impl LedgerIds {
         (ids, mark)
     }
 
-    /// Assigns a new id, above all that this shard has assigned before.
+    /// Assigns a new ledger id, higher than any that this shard has assigned before.
     ///
     /// # Errors
-    /// [`NoneReserved`] until the store has answered.
+    /// Returns [`NoneReserved`] if the reserved ids are used up and the metadata store has not
+    /// confirmed more yet.
     pub fn assign(&mut self) -> Result<i64, NoneReserved> {
         invariant!(
             self.next <= self.end,
@@ -102,13 +110,14 @@ impl LedgerIds {
         Ok(id)
     }
 
-    /// Whether this start has assigned the id.
+    /// Returns whether `id` was assigned since the broker last started.
     #[inline]
     pub fn is_own(&self, id: i64) -> bool {
         u64::try_from(id).is_ok_and(|id| id / self.shards >= self.first)
     }
 
-    /// The value to store if more ids are needed. The caller reports the outcome to [`Self::reserved`].
+    /// Returns the value to write to the metadata store if more ids must be reserved. The caller
+    /// reports the result to [`Self::reserved`].
     pub fn wanted(&mut self) -> Option<Bytes> {
         if !std::mem::take(&mut self.short) || self.requested.is_some() {
             return None;
@@ -120,7 +129,8 @@ impl LedgerIds {
         Some(mark(end))
     }
 
-    /// Notes the outcome of a reservation. After a failure, the next request for an id repeats it.
+    /// Records the result of a reservation. After a failure, the next id assignment triggers a
+    /// retry.
     pub fn reserved(&mut self, done: bool) {
         match self.requested.take() {
             Some(end) if done => self.end = end,
@@ -139,14 +149,15 @@ fn mark(end: u64) -> Bytes {
 mod tests {
     use super::*;
 
-    /// Thousands of starts of a broker with a few shards, killed or not, each of which opens some ledgers.
+    /// Simulates thousands of clean and unclean restarts of a broker with a few shards, opening
+    /// some ledgers each time.
     #[test]
     fn ids_stay_small_unique_and_rising_over_thousands_of_starts() {
         let shards = 4;
         let mut stored = vec![None::<Bytes>; shards as usize];
         let mut highest = vec![0; shards as usize];
         let mut seen = std::collections::HashSet::new();
-        // As in a data directory whose ids were once derived from epochs.
+        // Use a floor like that of an old data directory whose ledger ids were derived from epochs.
         let floor = 300 << 24;
         for start in 0..10_000_u64 {
             for shard in 0..shards {

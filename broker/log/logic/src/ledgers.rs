@@ -17,26 +17,29 @@ use crate::block::FRAME_LEN;
 use crate::sorted::LONG_BYTES;
 use vela_base::invariant::{broken, invariant, subtract};
 
-/// Kept ledgers for each doubling of the age at which the next is closed.
+/// The ledger rollover age doubles for every `AGE_STEP` ledgers that a topic retains.
 pub const AGE_STEP: usize = 32;
-/// The same for its entries and bytes.
+/// The ledger rollover limits on entries and bytes double for every `SIZE_STEP` ledgers that a
+/// topic retains.
 pub const SIZE_STEP: usize = 256;
-/// Bytes that an entry takes in a block beside its own.
+/// Overhead of an entry's record in a block, in bytes.
 pub const ENTRY_OVERHEAD: u32 = (FRAME_LEN + ENTRY_HEAD) as u32;
 
-/// Consecutive entries of one topic in one block, with the location of the first. The others are found by scanning from
-/// there. An entry of [`LONG_BYTES`] has an extent of its own, so that it can be read without its block.
+/// An item of a topic's in-memory index: consecutive entries of the topic in one block, with the
+/// location of the first. The others are found by scanning from there. An entry of at least
+/// [`LONG_BYTES`] gets its own extent, so that it can be read without the rest of its block.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
-// Extents are most of the index, and padding would add a fifth.
+// Packed because extents make up most of the index, and padding would add 20%.
 #[repr(C, packed(4))]
 pub struct Extent {
     /// The block's number.
     pub seq: u64,
-    /// The first entry of the extent.
+    /// The id of the extent's first entry.
     pub first: u32,
-    /// Where in the block that entry's record begins, or one before it, in bytes.
+    /// Byte offset in the block of the first entry's record, or of an earlier record.
     pub offset: u32,
-    /// Bytes of its entries, each with [`ENTRY_OVERHEAD`]. An estimate if the extent is from a checkpoint of format 1.
+    /// Total size of the extent's entries in bytes, each including [`ENTRY_OVERHEAD`]. An estimate
+    /// if the extent comes from a format 1 checkpoint.
     pub bytes: u32,
 }
 
@@ -45,23 +48,27 @@ pub struct Extent {
 pub struct LedgerInfo {
     /// The ledger's id; ids rise within a topic.
     pub id: i64,
-    /// Entries in it, trimmed ones included.
+    /// Number of entries in the ledger, including trimmed entries.
     pub entries: i64,
-    /// Bytes of those entries as published.
+    /// Total size of the entries as published, in bytes.
     pub bytes: u64,
-    /// Wall clock when it was opened, milliseconds since 1970.
+    /// The time at which the ledger was opened, in milliseconds since the Unix epoch.
     pub opened_ms: u64,
-    /// Wall clock when it was closed; 0 for the newest ledger.
+    /// The time at which the ledger was closed, in milliseconds since the Unix epoch, or 0 for the
+    /// newest ledger.
     pub closed_ms: u64,
-    /// The entries that no longer exist. Only a topic's oldest ledger can have any.
+    /// The leading entries that have been trimmed. Only a topic's oldest ledger can have any.
     pub trimmed: Prefix,
-    /// The entries that are not in `extents`: the trimmed ones, and then those that are read from tables.
+    /// The leading entries that are not in `extents`: the trimmed entries, followed by those that
+    /// are read from sorted tables.
     pub sorted: Prefix,
-    /// The first and the last sort that have put entries into tables.
+    /// The numbers of the first and last sort jobs that moved entries of this ledger into tables.
     pub sorts: (u64, u64),
-    /// The locations of the other entries, in entry order. That is also block order unless entries were moved.
+    /// The log locations of the unsorted entries, in entry order. This is also block order unless
+    /// entries were moved.
     pub extents: Extents,
-    /// Entries the topic ever had in ledgers before this one. Differences of ranks count entries over any distance.
+    /// Number of entries that the topic ever had in earlier ledgers. It allows counting the entries
+    /// between any two positions by subtraction.
     base: u64,
 }
 
@@ -77,20 +84,21 @@ impl LedgerInfo {
     }
 }
 
-/// When a ledger is closed and the next one opened (`managedLedgerMaxEntriesPerLedger`,
+/// The limits at which a ledger is rolled over (`managedLedgerMaxEntriesPerLedger`,
 /// `managedLedgerMaxSizePerLedgerMbytes`, `managedLedgerMaxLedgerRolloverTimeMinutes`).
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct RollPolicy {
-    /// Roll at so many entries.
+    /// Roll over at this number of entries.
     pub entries: u64,
-    /// Roll at so many bytes.
+    /// Roll over at this size, in bytes.
     pub bytes: u64,
-    /// Roll a ledger that has entries at this age, milliseconds.
+    /// Roll over a non-empty ledger at this age, in milliseconds.
     pub age_ms: u64,
 }
 
 impl RollPolicy {
-    /// Whether the newest of so many `ledgers` has reached a limit; see [`Ledgers::should_roll`].
+    /// Returns whether the newest ledger of a topic with `ledgers` ledgers has reached a rollover
+    /// limit; see [`Ledgers::should_roll`].
     #[inline(always)]
     pub fn is_reached(&self, ledgers: usize, entries: u64, bytes: u64, age_ms: u64) -> bool {
         let reaches = |value: u64, limit: u64, step: usize| {
@@ -113,32 +121,32 @@ impl Default for RollPolicy {
     }
 }
 
-/// Where to search for an entry.
+/// The block and offset from which to scan for an entry in the log.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct Location {
-    /// The block.
+    /// The number of the block that holds the entry.
     pub seq: u64,
-    /// Where the record of entry `first` begins in it, bytes.
+    /// Byte offset in the block at which the record of entry `first` begins.
     pub offset: u32,
-    /// The first entry of this topic in the block.
+    /// The id of the first entry of this run of the topic's entries in the block.
     pub first: i64,
-    /// The entries from `first` up to this one (not included) are in this block.
+    /// Exclusive end of the entry ids, starting at `first`, that are in this block.
     pub end: i64,
 }
 
-/// What a trim removed.
+/// The amounts removed by trimming a topic.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct Trimmed {
-    /// Ledgers removed.
+    /// Number of ledgers removed.
     pub ledgers: u64,
-    /// Entries removed.
+    /// Number of entries removed.
     pub entries: u64,
-    /// Bytes removed.
+    /// Number of bytes removed.
     pub bytes: u64,
 }
 
-/// The ledgers of one topic, oldest first. Only the last one may be empty: an empty ledger is forgotten when the next
-/// opens.
+/// The ledgers of one topic, oldest first. Only the last ledger may be empty, because an empty
+/// ledger is removed when the next one opens.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Ledgers {
     ledgers: VecDeque<LedgerInfo>,
@@ -147,15 +155,16 @@ pub struct Ledgers {
 }
 
 impl Ledgers {
-    /// A topic without ledgers.
+    /// Creates an empty list of ledgers.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Opens a ledger; the one before is closed, and forgotten if it is empty.
+    /// Opens a new ledger. The previous ledger is closed, and removed if it is empty.
     ///
     /// # Errors
-    /// [`Damage::LedgerOrder`] if `id` is not above every id before it; nothing changes then.
+    /// Returns [`Damage::LedgerOrder`] and changes nothing if `id` is not higher than all earlier
+    /// ledger ids.
     pub fn open(&mut self, id: i64, opened_ms: u64) -> Result<(), Damage> {
         let mut base = 0;
         if let Some(last) = self.ledgers.back_mut() {
@@ -176,7 +185,8 @@ impl Ledgers {
                 last: -1,
             });
         }
-        // A queue would otherwise begin with room for four, and most topics have one ledger.
+        // Reserve exactly: a `VecDeque` would start with capacity for four ledgers, but most topics
+        // have only one.
         if self.ledgers.len() == self.ledgers.capacity() {
             self.ledgers.reserve_exact(1 + self.ledgers.len() / 4);
         }
@@ -195,7 +205,7 @@ impl Ledgers {
         Ok(())
     }
 
-    /// The newest ledger, which takes the next entry.
+    /// Returns the newest ledger, to which the next entry is appended.
     #[inline]
     pub fn current(&self) -> Option<&LedgerInfo> {
         self.ledgers.back()
@@ -208,10 +218,12 @@ impl Ledgers {
             .map(|ledger| Position::new(ledger.id, ledger.entries))
     }
 
-    /// Notes an entry of `len` bytes whose record begins at `offset` in block `seq`. True if that took a new extent.
+    /// Records an entry of `len` bytes whose record begins at `offset` in block `seq`. Returns true
+    /// if a new extent was needed.
     ///
     /// # Errors
-    /// [`Damage::EntryOrder`] if it is not the next entry of the newest ledger; nothing changes then.
+    /// Returns [`Damage::EntryOrder`] and changes nothing if `at` is not the next entry of the
+    /// newest ledger.
     #[inline(always)]
     pub fn push(&mut self, at: Position, len: u32, seq: u64, offset: u32) -> Result<bool, Damage> {
         let Some(ledger) = self.ledgers.back_mut() else {
@@ -237,7 +249,8 @@ impl Ledgers {
         if joins && let Some(extent) = ledger.extents.last_mut() {
             extent.bytes = extent.bytes.saturating_add(bytes);
         } else {
-            // A new entry in an old block could be in a segment that was found to be dead.
+            // Reject a new entry in an older block, whose segment may already have been found
+            // obsolete.
             if !invariant!(
                 last <= Some(seq),
                 "entry {at} stands in block {seq}, the one before it in {last:?}"
@@ -275,8 +288,9 @@ impl Ledgers {
             .map(LedgerInfo::first)
     }
 
-    /// The mark-delete position of a cursor that has acknowledged everything there is: the last position of the newest
-    /// ledger, `ledger:-1` if that is empty, [`Position::EARLIEST`] without ledgers.
+    /// Returns the mark-delete position of a cursor that has acknowledged all entries: the last
+    /// position of the newest ledger, `ledger:-1` if that ledger is empty, or
+    /// [`Position::EARLIEST`] if there are no ledgers.
     pub fn end(&self) -> Position {
         self.ledgers
             .back()
@@ -321,34 +335,36 @@ impl Ledgers {
         before.before()
     }
 
-    /// Whether there is such an entry.
+    /// Returns whether an entry exists at position `at`.
     #[inline]
     pub fn contains(&self, at: Position) -> bool {
         self.find(at.ledger)
             .is_some_and(|ledger| ledger.trimmed.entries <= at.entry && at.entry < ledger.entries)
     }
 
-    /// Entries after `from` up to and including `to`; 0 if `to` is not after `from`.
+    /// Returns the number of entries after `from` up to and including `to`, or 0 if `to` is not
+    /// after `from`.
     pub fn entries_between(&self, from: Position, to: Position) -> u64 {
         self.rank(to).saturating_sub(self.rank(from))
     }
 
-    /// Entries after `at`.
+    /// Returns the number of entries after `at`.
     pub fn entries_after(&self, at: Position) -> u64 {
         self.entries_between(at, Position::LATEST)
     }
 
-    /// Entries in all ledgers.
+    /// Returns the number of untrimmed entries in all ledgers.
     pub fn entries(&self) -> u64 {
         self.entries
     }
 
-    /// Whether there is an entry, or was one in a ledger that is trimmed.
+    /// Returns whether the topic has ever had an entry, including entries in trimmed ledgers.
     pub fn ever_had_entries(&self) -> bool {
         self.entries > 0 || self.base() > 0
     }
 
-    /// The position before the entries that are left, if any were trimmed.
+    /// Returns the position just before the first remaining entry, or `None` if nothing was
+    /// trimmed.
     pub fn trimmed_through(&self) -> Option<Position> {
         let oldest = self
             .ledgers
@@ -357,19 +373,20 @@ impl Ledgers {
         Some(oldest.first().before())
     }
 
-    /// Bytes of the entries in all ledgers, as published.
+    /// Returns the total size of the untrimmed entries as published, in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The location of an entry in the log; `None` if it does not exist, or is sorted.
+    /// Returns the location of an entry in the log, or `None` if the entry does not exist or has
+    /// been moved to a sorted table.
     #[inline]
     pub fn locate(&self, at: Position) -> Option<Location> {
         let ledger = self.find(at.ledger)?;
         if at.entry < ledger.sorted.entries || at.entry >= ledger.entries {
             return None;
         }
-        // Tail readers want the last extent.
+        // Fast path: tailing readers need the last extent.
         let next = match ledger.extents.last() {
             Some(extent) if i64::from(extent.first) <= at.entry => ledger.extents.len(),
             _ => ledger.extents.up_to(at.entry),
@@ -390,10 +407,10 @@ impl Ledgers {
         })
     }
 
-    /// Whether the newest ledger is due to be closed. An empty one never is.
+    /// Returns whether the newest ledger is due for rollover. An empty ledger never is.
     ///
-    /// The limits double for every [`AGE_STEP`] or [`SIZE_STEP`] ledgers that the topic keeps, so their number grows only
-    /// with the logarithm of what is kept.
+    /// The limits double for every [`AGE_STEP`] or [`SIZE_STEP`] ledgers that the topic retains, so
+    /// the number of ledgers grows only logarithmically with the retained data.
     #[inline]
     pub fn should_roll(&self, policy: &RollPolicy, now_ms: u64) -> bool {
         let Some(ledger) = self.ledgers.back().filter(|ledger| ledger.entries > 0) else {
@@ -430,8 +447,8 @@ impl Ledgers {
         trimmed
     }
 
-    /// The last ledger that could be trimmed if everything up to `slowest` is acknowledged ([`Position::LATEST`] if no
-    /// cursor holds anything back).
+    /// Returns the id of the last ledger that can be trimmed if all entries up to `slowest` are
+    /// acknowledged. Pass [`Position::LATEST`] if no cursor retains anything.
     pub fn trimmable(&self, slowest: Position) -> Option<i64> {
         let closed = self.ledgers.len().checked_sub(1)?;
         let done = self
@@ -452,7 +469,7 @@ impl Ledgers {
             .next()
     }
 
-    /// The ledgers from the one with this id on.
+    /// Iterates over the ledgers whose id is at least `id`.
     pub fn starting_at(&self, id: i64) -> impl Iterator<Item = &LedgerInfo> {
         self.ledgers
             .range(self.ledgers.partition_point(|ledger| ledger.id < id)..)
@@ -463,12 +480,12 @@ impl Ledgers {
         self.ledgers.iter()
     }
 
-    /// [`Self::ledgers`], for a checkpoint to share their extents.
+    /// Like [`Self::ledgers`], but mutable, so that a checkpoint can share the ledgers' extents.
     pub(super) fn ledgers_mut(&mut self) -> impl Iterator<Item = &mut LedgerInfo> {
         self.ledgers.iter_mut()
     }
 
-    /// Entries that the topic had in trimmed ledgers.
+    /// Returns the number of entries that the topic had in ledgers that are now deleted.
     pub(super) fn base(&self) -> u64 {
         self.ledgers.front().map_or(0, |ledger| ledger.base)
     }
@@ -485,7 +502,7 @@ impl Ledgers {
         }
     }
 
-    /// Entries the topic ever had up to and including `at`.
+    /// Returns the number of entries that the topic ever had, up to and including `at`.
     fn rank(&self, at: Position) -> u64 {
         let ledger = match self.ledgers.back() {
             Some(last) if last.id <= at.ledger => last,

@@ -68,6 +68,6 @@ pub use vela_base::format::{Feature, Format};
 pub const REMEDY: &str = "With the broker stopped, `vela check --data-dir DIR` lists what is damaged, and `vela repair` gives up only \
     that. Or restore the whole data directory from one backup";
 
-/// The same in a cluster.
+/// The advice at the end of every error about damaged data in a cluster.
 pub const CLUSTER_REMEDY: &str = "Put the object back, or run `vela repair --storage-url URL --metadata-store-url ETCD`, which \
     gives up only what is damaged";

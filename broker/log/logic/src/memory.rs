@@ -1,5 +1,6 @@
-//! A log in memory for tests and the simulator. It follows the same rules as the log in files, deterministically:
-//! nothing becomes synced, and no read is answered, until the test says so.
+//! An in-memory write-ahead log for tests and the simulator. It follows the same rules as the
+//! file-based log, but deterministically: no write is synced and no read completes until the test
+//! triggers it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -23,12 +24,12 @@ use super::wal::{
     BlockSource, Checkpoint, Recovery, Segment, Space, TornTail, Wake, WalError, WalEvent,
 };
 
-/// Bounds of a [`MemoryWal`].
+/// Limits of a [`MemoryWal`].
 #[derive(Debug, Clone, Copy)]
 pub struct MemoryOptions {
-    /// Budget of uncommitted blocks, in bytes.
+    /// Maximum total size of the uncommitted blocks, in bytes.
     pub uncommitted_bytes_max: usize,
-    /// Reads that may wait.
+    /// Maximum number of pending reads.
     pub reads_max: usize,
     /// Bytes per segment.
     pub segment_bytes: usize,
@@ -44,24 +45,25 @@ impl Default for MemoryOptions {
     }
 }
 
-/// What a crash leaves of a write that was not complete.
+/// The part of an in-flight block write that survives a simulated crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kept {
-    /// Nothing.
+    /// No part of the block reaches the disk.
     Nothing,
-    /// The first so many bytes.
+    /// Only the given number of leading bytes reaches the disk.
     Prefix(usize),
     /// The whole block: it was synced, but its commit was not reported.
     All,
 }
 
-/// A handle of a log in memory. Clones share it: give one to the broker and control it through the other.
+/// A handle to an in-memory log. Clones share the log, so a test can give one to the broker and
+/// control it through another.
 #[derive(Clone)]
 pub struct MemoryWal {
     state: Arc<Mutex<State>>,
 }
 
-/// What survives a crash, see [`MemoryWal::crash`].
+/// The simulated disk contents that survive a crash; see [`MemoryWal::crash`].
 #[derive(Debug, Clone)]
 pub struct MemoryDisk {
     shard: u32,
@@ -76,9 +78,9 @@ pub struct MemoryDisk {
     holes: Vec<(u64, u64)>,
     checkpoint: Option<Checkpoint>,
     files: BTreeMap<FileId, MemoryFile>,
-    /// The id of the newest table, whether its job has ended or not.
+    /// The id of the newest sorted table, including one whose job is still running.
     last_table: u64,
-    /// A byte of a file, every read of which fails.
+    /// A simulated bad sector: any read that covers this byte offset of this file fails.
     bad_sector: Option<(FileId, u64)>,
 }
 
@@ -88,9 +90,9 @@ struct State {
     next_seq: u64,
     committed: u64,
 
-    /// Submitted, not complete.
+    /// Blocks that are submitted and whose writes have not completed.
     pending: VecDeque<Block>,
-    /// Complete, above a gap.
+    /// Blocks whose writes have completed but that follow a block still being written.
     complete: BTreeSet<u64>,
     uncommitted: BTreeMap<u64, usize>,
     reads: VecDeque<(u64, u64)>,
@@ -115,7 +117,7 @@ impl std::fmt::Debug for MemoryWal {
 }
 
 impl MemoryDisk {
-    /// An empty disk.
+    /// Creates an empty simulated disk.
     pub fn new(shard: u32, options: MemoryOptions) -> Self {
         Self {
             shard,
@@ -133,8 +135,8 @@ impl MemoryDisk {
         }
     }
 
-    /// Opens the shard in a new epoch, which must be above all before (`Fenced` otherwise). Applies the torn-tail rule:
-    /// `Corrupt` when a synced block is damaged.
+    /// Opens the shard in a new epoch, which must exceed all earlier ones (otherwise the error is
+    /// `Fenced`). Truncates a torn tail, and returns `Corrupt` if a synced block is damaged.
     pub fn reopen(
         mut self,
         epoch: u64,
@@ -170,12 +172,13 @@ impl MemoryDisk {
         Ok((MemoryWal { state }, recovery))
     }
 
-    /// Bytes of a stored block, to damage them.
+    /// Returns the bytes of a stored block, so that a test can corrupt them.
     pub fn block_mut(&mut self, seq: u64) -> Option<&mut Bytes> {
         self.blocks.get_mut(&seq)
     }
 
-    /// Finds the end of the unsealed blocks, and cuts off a torn tail.
+    /// Finds the end of the blocks written since the last recovery or clean close, and truncates a
+    /// torn tail.
     fn cut(&mut self) -> Result<Option<TornTail>, WalError> {
         let mut seen = Vec::new();
         for (seq, bytes) in self.blocks.range(self.sealed + 1..) {
@@ -225,10 +228,11 @@ impl MemoryDisk {
     }
 }
 
-/// Rebuilds a block with exactly the records it was cut to.
+/// Re-encodes a truncated block with only its remaining records.
 fn rebuild(block: &Block) -> Bytes {
     let header = block.header();
-    // The remains of the write need not be whole pages, but the rebuilt block must be.
+    // A torn write may end in the middle of a page, but the rebuilt block must consist of whole
+    // pages.
     let mut builder = BlockBuilder::new(
         &BufferPool::new(header.epoch, 0),
         padded(block.bytes().len()),
@@ -412,17 +416,18 @@ impl MemoryWal {
         result
     }
 
-    /// Numbers of the writes that are not complete, oldest first.
+    /// Returns the block numbers of the pending writes, oldest first.
     pub fn pending_writes(&self) -> Vec<u64> {
         self.lock().pending.iter().map(Block::seq).collect()
     }
 
-    /// Completes the oldest write. `false` when there is none or writing has stopped.
+    /// Completes the oldest pending write. Returns `false` if there is none or writing has stopped.
     pub fn complete_one(&self) -> bool {
         self.change(|s| s.complete(0))
     }
 
-    /// Completes the write at `at` of [`MemoryWal::pending_writes`], so that writes end out of order.
+    /// Completes the write at index `at` of [`MemoryWal::pending_writes`], which lets writes finish
+    /// out of order.
     pub fn complete_at(&self, at: usize) -> bool {
         self.change(|s| s.complete(at))
     }
@@ -436,7 +441,7 @@ impl MemoryWal {
         done
     }
 
-    /// Answers the oldest read.
+    /// Completes the oldest pending read. Returns `false` if there is none.
     pub fn complete_read(&self) -> bool {
         self.change(|s| {
             let Some((token, seq)) = s.reads.pop_front() else {
@@ -452,7 +457,7 @@ impl MemoryWal {
         })
     }
 
-    /// Makes the oldest checkpoint synced.
+    /// Completes and syncs the oldest pending checkpoint. Returns `false` if there is none.
     pub fn complete_checkpoint(&self) -> bool {
         self.change(|s| {
             let Some((token, checkpoint)) = s.checkpoints.pop_front() else {
@@ -467,13 +472,13 @@ impl MemoryWal {
         })
     }
 
-    /// The next write to complete fails with `error` instead. `Full` keeps it until `retry`; anything else
-    /// stops the shard.
+    /// Makes the next completing write fail with `error`. With `Full`, the write stays pending
+    /// until `retry`; any permanent error stops the shard.
     pub fn fail_next(&self, error: WalError) {
         self.lock().fail_next = Some(error);
     }
 
-    /// Lets writes continue after an error that [heals](WalError::heals).
+    /// Resumes writing after a [transient](WalError::heals) error.
     pub fn retry(&self) {
         let mut state = self.lock();
         if state.space == Space::Full {
@@ -488,7 +493,8 @@ impl MemoryWal {
         }
     }
 
-    /// Lets `change` damage or mend the bytes of each stored block and of each data file of a table.
+    /// Calls `change` on the bytes of each stored block and each table data file, so that a test
+    /// can corrupt or restore them.
     pub fn edit(&self, mut change: impl FnMut(&mut [u8])) {
         let disk = &mut self.lock().disk;
         for block in disk.blocks.values_mut() {
@@ -503,7 +509,7 @@ impl MemoryWal {
         }
     }
 
-    /// Reports this amount of room, as a full disk would.
+    /// Simulates a change of the disk space state, such as a full disk.
     pub fn set_space(&self, space: Space) {
         self.change(|s| {
             s.space = space;
@@ -511,8 +517,8 @@ impl MemoryWal {
         });
     }
 
-    /// Simulates a crash: complete writes are kept, and the others as `keep` decides for each block. All handles are
-    /// closed.
+    /// Simulates a crash and closes all handles. Completed writes survive, and `keep` decides how
+    /// much of each pending block write does.
     pub fn crash(&self, mut keep: impl FnMut(u64) -> Kept) -> MemoryDisk {
         let mut state = self.lock();
         state.closed = true;

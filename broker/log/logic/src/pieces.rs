@@ -1,19 +1,21 @@
-//! State that is too large to encode in one turn.
+//! Incremental encoding of state that is too large to encode in one event loop iteration.
 
 use std::fmt::Debug;
 
-/// A snapshot that encodes itself a piece at a time.
+/// A snapshot of some state that can be encoded incrementally.
 pub(crate) trait Pieces: Debug + Send + Sync {
-    /// Appends the next piece, of some KiB. False if everything has been written.
+    /// Appends the next few KiB of the encoding to `out`. Returns false once everything has been
+    /// written.
     fn write_next(&mut self, out: &mut Vec<u8>) -> bool;
 }
 
-/// The output of an encoding. Bytes and pieces keep the order in which they were added.
+/// The output of an encoder, which accepts both immediate bytes and snapshots to encode later.
+/// Their order is preserved.
 pub(crate) trait Sink {
-    /// The buffer for fields that are encoded at once.
+    /// Returns the buffer for fields that are encoded immediately.
     fn now(&mut self) -> &mut Vec<u8>;
 
-    /// Adds a snapshot, which may be encoded in later turns.
+    /// Adds a snapshot, which may be encoded in later event loop iterations.
     fn later(&mut self, pieces: impl Pieces + 'static);
 }
 

@@ -17,12 +17,12 @@ pub struct Position {
 }
 
 impl Position {
-    /// Before everything a topic holds or ever held.
+    /// A position before all entries that a topic holds or ever held.
     pub const EARLIEST: Self = Self {
         ledger: -1,
         entry: -1,
     };
-    /// After everything a topic will ever hold.
+    /// A position after all entries that a topic will ever hold.
     pub const LATEST: Self = Self {
         ledger: i64::MAX,
         entry: i64::MAX,
@@ -43,13 +43,16 @@ impl Position {
     }
 }
 
-/// The entry id of an excerpt has the bits 010, then 30 bits of the stored entry's id, and then a tag of this many bits.
+/// Number of hash bits in the entry id of an excerpt (a filtered part of a batch). That id consists
+/// of the bits 010, 30 bits of the stored entry's id, and the hash.
 const TAG_BITS: u32 = 31;
 const EXCERPT_PREFIX: i64 = 1 << 62;
 
-/// Message ids of *excerpts*, the parts of a batch that selectors give to different consumers. Such an id is never stored.
+/// Synthetic message ids for *excerpts*, which are the parts of a batch that message selectors
+/// deliver to different consumers. Such an id is never stored.
 impl Position {
-    /// The id of the excerpt of this entry whose set of messages has this hash. A ledger has fewer than 2^30 entries.
+    /// Returns the synthetic id for the part of this batch entry (an excerpt) whose set of messages
+    /// has `hash`. Relies on a ledger having fewer than 2^30 entries.
     pub const fn of_excerpt(self, hash: u32) -> Self {
         Self::new(
             self.ledger,
@@ -57,13 +60,14 @@ impl Position {
         )
     }
 
-    /// Whether this is the id of an excerpt.
+    /// Returns whether this is the synthetic id of a filtered part of a batch (an excerpt).
     #[inline]
     pub const fn is_excerpt(self) -> bool {
         self.entry >> 61 == EXCERPT_PREFIX >> 61
     }
 
-    /// The stored entry that a client's message id refers to.
+    /// Returns the position of the stored entry that a client's message id refers to, resolving the
+    /// synthetic id of a batch excerpt.
     #[inline]
     pub const fn stored(self) -> Self {
         if self.is_excerpt() {

@@ -1,7 +1,8 @@
 //! A compressed set of positions.
 //!
-//! A *range* is a longest sequence of consecutive entries of one ledger. A set with few ranges is a plain list, which is
-//! the cheapest to change. A set with more is a map of Roaring bitmaps.
+//! A *range* is a maximal sequence of consecutive entries in one ledger. A set with few ranges is
+//! stored as a plain list, which is the cheapest to update. A set with more ranges is stored as a
+//! map of Roaring bitmaps.
 
 mod bitmaps;
 mod chunk;
@@ -15,11 +16,11 @@ use crate::fields::{Reader, put_len};
 use crate::pieces::Sink;
 use crate::{Malformed, Position};
 
-/// A list with more ranges becomes bitmaps.
+/// A set switches from a list of ranges to bitmaps when it has more than this many ranges.
 const BITMAPS_ABOVE: usize = 128;
-/// Bitmaps with fewer ranges become a list.
+/// A set switches from bitmaps back to a list when it has fewer than this many ranges.
 const LIST_BELOW: usize = 32;
-/// The highest number that a ledger gives an entry.
+/// The highest possible entry id in a ledger.
 const LAST_ENTRY: i64 = u32::MAX as i64;
 
 /// The position after `at` in its ledger.
@@ -27,7 +28,7 @@ pub(crate) const fn following(at: Position) -> Position {
     Position::new(at.ledger, at.entry.saturating_add(1))
 }
 
-/// A range of the list.
+/// An inclusive range of entry ids in one ledger, as stored in the list representation.
 #[derive(Copy, Clone, Debug)]
 struct Range {
     ledger: i64,
@@ -36,7 +37,8 @@ struct Range {
 }
 
 impl Range {
-    /// `None` if it is empty, or has numbers that no entry has.
+    /// Returns the range from `first` to entry id `last`, or `None` if it is empty or has invalid
+    /// entry ids.
     #[inline]
     fn new(first: Position, last: i64) -> Option<Self> {
         let range = Self {
@@ -60,12 +62,13 @@ impl Range {
     }
 }
 
-/// A set of entries. It takes about 4 bytes for a range, or one bit for each entry of a ledger if that is less.
+/// A compressed set of entry positions. It takes about 4 bytes per range, or one bit per entry of a
+/// ledger if that is less.
 ///
-/// A clone shares the bitmaps, and a later change copies only the one that it touches.
+/// Clones share the bitmaps, and a later change copies only the affected bitmap.
 #[derive(Clone, Debug, Default)]
 pub struct PositionSet {
-    /// In order; empty if there are bitmaps.
+    /// The ranges in ascending order. Empty while the set uses bitmaps.
     list: VecDeque<Range>,
     bitmaps: Option<Arc<Bitmaps>>,
     len: u64,
@@ -86,25 +89,25 @@ impl PositionSet {
         self.len == 0
     }
 
-    /// The number of entries.
+    /// Returns the number of entries in the set.
     pub const fn len(&self) -> u64 {
         self.len
     }
 
-    /// The number of ranges, in constant time.
+    /// Returns the number of ranges of consecutive entries, in constant time.
     pub fn range_count(&self) -> usize {
         let bitmaps = self.bitmaps.as_deref();
         bitmaps.map_or(self.list.len(), Bitmaps::range_count)
     }
 
-    /// Approximate bytes on the heap, in constant time.
+    /// Returns the approximate heap usage in bytes, in constant time.
     #[inline]
     pub fn bytes(&self) -> usize {
         let list = self.list.capacity() * size_of::<Range>();
         self.bitmaps.as_deref().map_or(list, Bitmaps::bytes)
     }
 
-    /// Whether the set has this entry.
+    /// Returns whether the set contains position `at`.
     #[inline]
     pub fn contains(&self, at: Position) -> bool {
         !self.is_empty()
@@ -114,7 +117,7 @@ impl PositionSet {
             }
     }
 
-    /// The lowest entry.
+    /// Returns the lowest position in the set.
     #[inline]
     pub fn first(&self) -> Option<Position> {
         match &self.bitmaps {
@@ -123,13 +126,13 @@ impl PositionSet {
         }
     }
 
-    /// The highest entry.
+    /// Returns the highest position in the set.
     pub fn last(&self) -> Option<Position> {
         let listed = self.list.back().map(Range::last);
         self.bitmaps.as_deref().map_or(listed, Bitmaps::last)
     }
 
-    /// The lowest entry from `from` on, in any ledger.
+    /// Returns the lowest position in the set that is at or after `from`, in any ledger.
     #[inline]
     pub fn next_present(&self, from: Position) -> Option<Position> {
         match &self.bitmaps {
@@ -139,14 +142,15 @@ impl PositionSet {
         }
     }
 
-    /// The lowest position of `from`'s ledger, from `from` on, that the set lacks.
+    /// Returns the lowest position at or after `from`, in the same ledger, that is not in the set.
     #[inline]
     pub fn next_absent(&self, from: Position) -> Position {
         let range = self.contains(from).then(|| self.range_from(from));
         range.flatten().map_or(from, |(_, last)| following(last))
     }
 
-    /// The first and the last entry of the first range, if the entries before `from` are left out.
+    /// Returns the first and last position of the set's first range, ignoring all entries before
+    /// `from`.
     pub fn range_from(&self, from: Position) -> Option<(Position, Position)> {
         match &self.bitmaps {
             Some(bitmaps) => bitmaps.range_from(from),
@@ -156,7 +160,7 @@ impl PositionSet {
         }
     }
 
-    /// The whole range that has this entry.
+    /// Returns the maximal range of consecutive entries that contains `at`.
     pub fn range_of(&self, at: Position) -> Option<RangeInclusive<Position>> {
         if !self.contains(at) {
             return None;
@@ -167,7 +171,8 @@ impl PositionSet {
         }
     }
 
-    /// The number of entries between two positions of any ledgers. It takes one step for each bitmap between them.
+    /// Returns the number of entries within `range`, which may span ledgers. Takes one step per
+    /// bitmap in the range.
     pub fn count(&self, range: RangeInclusive<Position>) -> u64 {
         if self.is_empty() || range.is_empty() {
             return 0;
@@ -190,14 +195,14 @@ impl PositionSet {
         Counted(ranges, self.range_count())
     }
 
-    /// Adds an entry. False if the set has it, or no entry can have that number.
+    /// Inserts a position. Returns false if it is already present or its entry id is invalid.
     #[inline]
     pub fn insert(&mut self, at: Position) -> bool {
         self.insert_new(at, at.entry)
     }
 
-    /// Adds the entries from `first` to number `last` of its ledger, and returns how many were new. Numbers that no
-    /// entry can have are left out.
+    /// Inserts the entries from `first` to entry id `last` of the same ledger, and returns how many
+    /// were new. Invalid entry ids are skipped.
     pub fn insert_range(&mut self, first: Position, last: i64) -> u64 {
         let before = self.len;
         let last = Position::new(first.ledger, last.min(LAST_ENTRY));
@@ -276,10 +281,10 @@ impl PositionSet {
         Ok(set)
     }
 
-    /// The index of the first listed range that does not end before `at`.
+    /// Returns the index of the first range in the list that ends at or after `at`.
     #[inline]
     fn index(&self, at: Position) -> usize {
-        // Most new entries, and most questions, lie after all ranges.
+        // Fast path: most insertions and lookups are after the last range.
         match self.list.back() {
             Some(last) if last.last() >= at => self.list.partition_point(|it| it.last() < at),
             _ => self.list.len(),
@@ -348,7 +353,7 @@ impl PartialEq for PositionSet {
 
 impl Eq for PositionSet {}
 
-/// An iterator, and the number of items that it has left.
+/// Wraps an iterator together with its remaining item count, to implement `ExactSizeIterator`.
 pub(crate) struct Counted<I>(pub(crate) I, pub(crate) usize);
 
 impl<I: Iterator> Iterator for Counted<I> {

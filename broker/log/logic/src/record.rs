@@ -1,9 +1,10 @@
-//! Every record kind of the log, in one binary format.
+//! The record types of the log, and their binary format.
 //!
-//! A record is a kind byte and fixed little-endian fields; text and lists carry a 32-bit length. A kind this version
-//! does not know is [`Malformed`], so an older broker refuses a newer log instead of misreading it. The payload of an
-//! entry (or the value of a property) is the last field, without a length: the frame around a record has its end. So a
-//! record is written as a small head, and a payload that is copied once.
+//! A record is a kind byte followed by fixed little-endian fields; strings and lists have a 32-bit
+//! length prefix. An unknown kind is [`Malformed`], so an older broker rejects a newer log instead
+//! of misreading it. The payload of an entry (or the value of a property) is the last field and has
+//! no length, because the enclosing frame gives its end. A record is therefore written as a small
+//! header plus a payload that is copied only once.
 
 use std::ops::Deref;
 
@@ -17,207 +18,212 @@ mod tests;
 
 pub use entry::{ENTRY_HEAD, SEQUENCED_HEAD, entry_data, entry_head, entry_of, sequenced_head};
 
-/// A topic's number in its shard: unique, rising, never reused.
+/// A topic's id within its shard. Ids increase and are never reused.
 pub type TopicId = u32;
-/// A cursor's number in its topic: unique, rising, never reused.
+/// A cursor's id within its topic. Ids increase and are never reused.
 pub type CursorId = u32;
 
-/// One change of a shard's state.
+/// A log record, which describes one change to a shard's state.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Record<'a> {
-    /// A topic exists from here on.
+    /// A topic was created.
     TopicCreated {
-        /// The new topic.
+        /// The id of the new topic.
         topic: TopicId,
         /// The topic's full name.
         name: &'a str,
-        /// Wall clock, milliseconds since 1970.
+        /// Creation time, in milliseconds since the Unix epoch.
         created_ms: u64,
     },
     /// A topic is deleted with all its contents.
     TopicDeleted {
-        /// The topic.
+        /// The id of the deleted topic.
         topic: TopicId,
     },
-    /// A ledger begins; the one before is closed.
+    /// A new ledger was opened, which closes the previous ledger.
     LedgerOpened {
-        /// The topic.
+        /// The id of the topic that owns the ledger.
         topic: TopicId,
         /// The new ledger's id, above all ids before it in this topic.
         ledger: i64,
-        /// Wall clock, milliseconds since 1970.
+        /// The time at which the ledger was opened, in milliseconds since the Unix epoch.
         opened_ms: u64,
     },
-    /// One entry of the open ledger.
+    /// An entry was appended to the topic's open ledger.
     Entry {
-        /// The topic.
+        /// The id of the entry's topic.
         topic: TopicId,
-        /// The open ledger.
+        /// The id of the open ledger.
         ledger: i64,
-        /// The entry's number, the next one of the ledger.
+        /// The entry id, which must be the next one in the ledger.
         entry: i64,
-        /// The entry as published.
+        /// The entry's bytes as published.
         data: &'a [u8],
     },
-    /// One entry of the open ledger, of a topic with deduplication.
+    /// An entry was appended to the open ledger of a topic with deduplication.
     Sequenced {
-        /// The topic.
+        /// The id of the entry's topic.
         topic: TopicId,
-        /// The open ledger.
+        /// The id of the open ledger.
         ledger: i64,
-        /// The entry's number, the next one of the ledger.
+        /// The entry id, which must be the next one in the ledger.
         entry: i64,
-        /// The producer of the entry.
+        /// The id of the entry's producer in the topic's deduplication state.
         producer: SequenceId,
         /// The entry's highest sequence id.
         highest: i64,
-        /// The entry as published.
+        /// The entry's bytes as published.
         data: &'a [u8],
     },
-    /// A copy of an entry, made by a repair, or by the segment cleaning of formats 2 and 3. The entry is read here
-    /// from now on.
+    /// A copy of an existing entry, written by a repair or by the segment cleaning of formats 2
+    /// and 3. The entry is read from this record from now on.
     Moved {
-        /// The topic.
+        /// The id of the entry's topic.
         topic: TopicId,
-        /// The entry.
+        /// The position of the copied entry.
         at: Position,
-        /// The entry as published.
+        /// The entry's bytes as published.
         data: &'a [u8],
     },
-    /// Deduplication tracks a producer from here on.
+    /// Deduplication starts tracking a producer.
     SequenceOpened {
-        /// The topic.
+        /// The id of the producer's topic.
         topic: TopicId,
-        /// The new number.
+        /// The id assigned to the producer in the topic's deduplication state.
         producer: SequenceId,
         /// The producer's name.
         name: &'a str,
     },
-    /// The following entries of a replicator come from this ledger of its source cluster. Their `highest` is the
-    /// entry's number in that ledger.
+    /// The following entries from a replicator come from this ledger of its source cluster. Their
+    /// `highest` field holds the entry id in that ledger.
     SourceLedger {
-        /// The topic.
+        /// The id of the replicated topic.
         topic: TopicId,
-        /// The replicator's number.
+        /// The replicator's producer id in the topic's deduplication state.
         producer: SequenceId,
         /// The ledger's id in the source cluster.
         ledger: i64,
     },
     /// Deduplication stops tracking a producer.
     SequenceClosed {
-        /// The topic.
+        /// The id of the producer's topic.
         topic: TopicId,
-        /// The producer's number.
+        /// The producer's id in the topic's deduplication state.
         producer: SequenceId,
     },
-    /// A durable cursor exists from here on.
+    /// A durable cursor was created.
     CursorCreated {
-        /// The topic.
+        /// The id of the cursor's topic.
         topic: TopicId,
-        /// The new cursor.
+        /// The id of the new cursor.
         cursor: CursorId,
         /// The subscription's name.
         name: &'a str,
-        /// Everything up to here counts as acknowledged.
+        /// The initial mark-delete position. All entries up to it count as acknowledged.
         mark_delete: Position,
         /// The subscription's properties.
         properties: List<'a, (&'a str, &'a str)>,
     },
     /// A cursor is deleted.
     CursorDeleted {
-        /// The topic.
+        /// The id of the cursor's topic.
         topic: TopicId,
-        /// The cursor.
+        /// The id of the deleted cursor.
         cursor: CursorId,
     },
-    /// Entries, or batch indexes of entries, were acknowledged one by one.
+    /// Entries, or batch indexes of entries, were acknowledged individually.
     Acked {
-        /// The topic.
+        /// The id of the cursor's topic.
         topic: TopicId,
-        /// The cursor.
+        /// The id of the acknowledging cursor.
         cursor: CursorId,
-        /// The acknowledged ids.
+        /// The acknowledged message ids.
         ids: List<'a, AckedId<'a>>,
     },
-    /// Everything up to a position was acknowledged.
+    /// All entries up to a position were acknowledged cumulatively.
     MarkDeleted {
-        /// The topic.
+        /// The id of the cursor's topic.
         topic: TopicId,
-        /// The cursor.
+        /// The id of the acknowledging cursor.
         cursor: CursorId,
-        /// The last entry acknowledged, whole if `ack_set` is empty.
+        /// The last acknowledged entry. It is fully acknowledged if `ack_set` is empty.
         to: Position,
-        /// The batch indexes of entry `to` that are still unacknowledged (bit 1).
+        /// A bitset of the batch indexes of entry `to` that are still unacknowledged.
         ack_set: List<'a, i64>,
     },
     /// The cursor was set to a position (seek, expiry, skip).
     CursorReset {
-        /// The topic.
+        /// The id of the cursor's topic.
         topic: TopicId,
-        /// The cursor.
+        /// The id of the cursor that was reset.
         cursor: CursorId,
         /// The new mark-delete position.
         to: Position,
-        /// The batch indexes of the next entry that are to be delivered (bit 1); empty means all.
+        /// A bitset of the batch indexes of the next entry that remain to be delivered. Empty means
+        /// all of them.
         ack_set_of_next: List<'a, i64>,
     },
-    /// Entries are to be delivered again.
+    /// The redelivery counts of some entries have changed.
     Redelivered {
-        /// The topic.
+        /// The id of the cursor's topic.
         topic: TopicId,
-        /// The cursor.
+        /// The id of the cursor whose entries are redelivered.
         cursor: CursorId,
         /// The entries, each with its new redelivery count.
         counts: List<'a, (Position, u32)>,
     },
     /// Closed ledgers up to an id were removed.
     Trimmed {
-        /// The topic.
+        /// The id of the trimmed topic.
         topic: TopicId,
-        /// The last ledger removed.
+        /// The id of the last ledger that was removed.
         through_ledger: i64,
     },
     /// The first entries of the oldest ledger were removed, see [`Ledgers::trim_entries`](crate::Ledgers::trim_entries).
     EntriesTrimmed {
-        /// The topic.
+        /// The id of the trimmed topic.
         topic: TopicId,
-        /// No later entry was removed.
+        /// Upper bound of the removed entries: no entry after this position was removed.
         through: Position,
     },
-    /// The shard's tables have changed. The record is about no single topic.
+    /// The shard's list of sorted tables has changed. This record does not belong to a single
+    /// topic.
     Tables {
         /// An encoded [`Change`](crate::sorted::Change).
         change: &'a [u8],
     },
-    /// The shard's catalogs have changed. The record is about no single topic.
+    /// The shard's list of catalog files has changed. This record does not belong to a single
+    /// topic.
     Catalogs {
         /// An encoded [`CatalogChange`](crate::catalog::CatalogChange).
         change: &'a [u8],
     },
-    /// A stored topic is in the log again, and no longer live in its catalog.
+    /// An idle topic was loaded from its catalog file. Its state is in the log again, and the
+    /// catalog's copy is obsolete.
     TopicLoaded {
-        /// The topic.
+        /// The id of the loaded topic.
         topic: TopicId,
-        /// Its [whole state](crate::idle::IdleTopic::encoded_state), or a [part](crate::idle::parts) of that.
+        /// The topic's [encoded state](crate::idle::IdleTopic::encoded_state), or one
+        /// [part](crate::idle::parts) of it.
         state: &'a [u8],
     },
-    /// The topic is terminated: it takes no more entries.
+    /// The topic was terminated, and accepts no more entries.
     Terminated {
-        /// The topic.
+        /// The id of the terminated topic.
         topic: TopicId,
         /// The topic's last position.
         at: Position,
     },
-    /// The topic's transactions have changed.
+    /// The topic's transaction state has changed.
     Transaction {
-        /// The topic.
+        /// The id of the affected topic.
         topic: TopicId,
         /// An encoded [`Change`](crate::transactions::Change).
         change: &'a [u8],
     },
-    /// A small named value of the topic. An empty value removes it.
+    /// Sets a property (a small named value) of the topic. An empty value removes the property.
     TopicProperty {
-        /// The topic.
+        /// The id of the topic that owns the property.
         topic: TopicId,
         /// The property's name.
         key: &'a str,
@@ -227,7 +233,8 @@ pub enum Record<'a> {
 }
 
 impl Record<'_> {
-    /// What a shard's format must allow for this record; `None` if every format has it. A new kind needs a feature.
+    /// Returns the storage format feature that this record requires, or `None` if all formats
+    /// support it. Every new record kind needs a feature.
     pub const fn feature(&self) -> Option<Feature> {
         match self {
             Self::Catalogs { .. } | Self::TopicLoaded { .. } => Some(Feature::Catalogs),
@@ -260,9 +267,9 @@ impl Record<'_> {
 /// lifetimes of everything in a record together.)
 #[derive(Clone, Debug)]
 pub enum List<'a, T> {
-    /// To be written.
+    /// A borrowed list, used when encoding a record.
     Borrowed(&'a [T]),
-    /// Was read.
+    /// An owned list, produced by decoding a record.
     Owned(Vec<T>),
 }
 
@@ -297,19 +304,20 @@ impl<'a, T> From<&'a [T]> for List<'a, T> {
     }
 }
 
-/// One id of [`Record::Acked`].
+/// One acknowledged message id in a [`Record::Acked`].
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct AckedId<'a> {
-    /// The entry.
+    /// The position of the acknowledged entry.
     pub position: Position,
-    /// The batch indexes that are still unacknowledged (bit 1); empty acknowledges the whole entry.
+    /// A bitset of the batch indexes that are still unacknowledged. Empty if the whole entry is
+    /// acknowledged.
     pub ack_set: List<'a, i64>,
-    /// Messages in the entry, if they are known and `ack_set` is not empty.
+    /// The number of messages in the entry, if it is known and `ack_set` is not empty.
     pub batch_size: Option<u32>,
 }
 
 impl AckedId<'_> {
-    /// A whole entry.
+    /// Returns an id that acknowledges the whole entry at `position`.
     pub const fn whole(position: Position) -> Self {
         Self {
             position,
@@ -319,7 +327,7 @@ impl AckedId<'_> {
     }
 }
 
-/// Bytes that are not a record of this version.
+/// An error from decoding a log record or a checkpoint.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Malformed {
     /// The kind byte is unknown.
@@ -330,10 +338,10 @@ pub enum Malformed {
     /// The bytes end before the record does.
     #[error("the record ends too early")]
     Short,
-    /// Bytes follow after the record's end.
+    /// The given number of unexpected bytes follows the end of the record.
     #[error("{0} bytes follow after the record's end")]
     Trailing(usize),
-    /// Text is not UTF-8.
+    /// A string field is not valid UTF-8.
     #[error("text of the record is not UTF-8")]
     NotText,
     /// The magic number or version of a checkpoint is unknown.
@@ -342,9 +350,9 @@ pub enum Malformed {
     /// The checksum does not match the bytes.
     #[error("checksum mismatch: stored {stored:#010x}, computed {computed:#010x}")]
     Checksum {
-        /// As stored.
+        /// The checksum stored with the data.
         stored: u32,
-        /// As computed.
+        /// The checksum computed from the data.
         computed: u32,
     },
     /// Fields contradict each other.
@@ -352,7 +360,8 @@ pub enum Malformed {
     Inconsistent(&'static str),
 }
 
-/// The name in a [`Record::TopicCreated`]. Of any other record only the first byte is read.
+/// Returns the topic name if `body` is a [`Record::TopicCreated`]. For any other record, only the
+/// first byte is read.
 #[inline]
 pub fn created_topic(body: &[u8]) -> Option<&str> {
     body.first()
@@ -364,7 +373,8 @@ pub fn created_topic(body: &[u8]) -> Option<&str> {
 }
 
 impl<'a> Record<'a> {
-    /// The topic this record is about; 0 for [`Record::Tables`] and [`Record::Catalogs`].
+    /// Returns the id of the topic that this record applies to, or 0 for [`Record::Tables`] and
+    /// [`Record::Catalogs`].
     pub fn topic(&self) -> TopicId {
         match *self {
             Self::TopicCreated { topic, .. }

@@ -1,4 +1,4 @@
-//! Recovery: the newest checkpoint, and the records of the blocks after it.
+//! Recovers a shard's state from its newest checkpoint and the records of the blocks after it.
 
 use super::record::{Malformed, Record, TopicId, entry_of};
 use super::{Damage, Position, ShardState, checkpoint};
@@ -9,7 +9,7 @@ use crate::idle::{IdleTopics, Packing};
 use crate::stored::Scanned;
 use crate::wal::{Recovery, WalError};
 
-/// Why a shard's state cannot be recovered. The broker must not start on it.
+/// An error that prevents recovering a shard's state. The broker must not open the shard.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum RecoverError {
     /// The checkpoint cannot be read.
@@ -29,22 +29,23 @@ pub enum RecoverError {
     /// A record is intact but contradicts the state before it.
     #[error("block {seq} of the log, byte {offset}: {damage}. {REMEDY}")]
     Damage {
-        /// The block.
+        /// The number of the block that contains the record.
         seq: u64,
-        /// Where in the block the record begins, bytes.
+        /// Byte offset of the record in the block.
         offset: u32,
-        /// What is wrong with it.
+        /// The way in which the record contradicts the state.
         damage: Damage,
     },
 }
 
-/// The state as of the last record, and the number of the last block.
+/// Recovers a shard's state, and returns it with the number of the last block.
 ///
-/// Replays the blocks after `checkpoint`, or all from number 1 without one. Blocks that the checkpoint covers are
-/// skipped; no later block may be missing.
+/// Replays the blocks after `checkpoint`, or all blocks from number 1 if there is no checkpoint.
+/// Blocks that the checkpoint covers are skipped; no later block may be missing.
 ///
 /// # Errors
-/// [`RecoverError`] if the checkpoint, a block or a record is damaged, or a block is missing.
+/// Returns [`RecoverError`] if the checkpoint, a block or a record is damaged, or a block is
+/// missing.
 pub fn recover(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
@@ -52,11 +53,12 @@ pub fn recover(
     recover_packing(checkpoint, blocks, Packing::NONE)
 }
 
-/// [`recover`] for a start: it packs topics as they come, and so does each [`replay`] until
+/// Like [`recover`], but packs topics into their compact form to stay within `packing`, as the
+/// broker does at startup. Later calls of [`replay`] keep packing until
 /// [`ShardState::read_directories`].
 ///
 /// # Errors
-/// As [`recover`].
+/// Same as [`recover`].
 pub fn recover_packing(
     checkpoint: Option<&[u8]>,
     blocks: impl IntoIterator<Item = Result<Block, WalError>>,
@@ -77,10 +79,11 @@ pub fn recover_packing(
     Ok((state, last_seq))
 }
 
-/// Applies the block after `last_seq` to the state as of that block. An earlier one is skipped.
+/// Applies the next block to `state`, which reflects all blocks up to `last_seq`. An earlier block
+/// is skipped.
 ///
 /// # Errors
-/// As [`recover`].
+/// Same as [`recover`].
 pub fn replay(
     state: &mut ShardState,
     last_seq: &mut u64,
@@ -111,15 +114,16 @@ pub fn replay(
     Ok(())
 }
 
-/// [`replay`] of a block of which only the data of entries may be damaged. Returns those entries, which keep their
-/// positions and cannot be read. `None` if anything else may be damaged: the state is of no use then.
+/// Like [`replay`], for a block in which only the data of entries is damaged. Returns those
+/// entries, which keep their positions but are unreadable. Returns `None` if anything else may be
+/// damaged, in which case `state` must be discarded.
 pub fn replay_damaged(
     state: &mut ShardState,
     last_seq: &mut u64,
     block: &Scanned,
 ) -> Option<Vec<(TopicId, Position)>> {
     let (seq, mut damaged) = (*last_seq + 1, Vec::new());
-    // With the right count, no damaged stretch hides a second record.
+    // Require the expected record count, which proves that no damaged range hides a second record.
     if block.seqs != (seq..=seq) || block.has_gap || block.pieces.len() != block.records as usize {
         return None;
     }
@@ -137,8 +141,9 @@ pub fn replay_damaged(
     Some(damaged)
 }
 
-/// Applies a damaged record, if its head names exactly the next entry of a topic. Its sequence id is not trusted: one that
-/// is too high would make later messages duplicates.
+/// Applies a damaged entry record if its header names exactly the next entry of a topic. The
+/// record's sequence id is ignored, because a corrupted, too high value would make later messages
+/// look like duplicates.
 fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(TopicId, Position)> {
     let (topic, at) = entry_of(&piece.body)?;
     let known = state
@@ -149,7 +154,8 @@ fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(Top
     let data = match (known.next_index, piece.condition) {
         (_, Condition::Corrected) => record.payload(),
         (0, _) => &zeros,
-        // The data has the index that the next message continues.
+        // The damaged data holds the broker entry metadata index from which the next message
+        // continues, so it cannot be replaced with zeros.
         _ => return None,
     };
     let (ledger, entry) = (at.ledger, at.entry);
@@ -168,18 +174,19 @@ fn keep_position(state: &mut ShardState, piece: &Piece, seq: u64) -> Option<(Top
     Some((topic, at))
 }
 
-/// [`recover`] from what a log found when it was opened. Waits for disk reads.
+/// Runs [`recover`] on the checkpoint and blocks of a newly opened log. Blocks on disk reads.
 ///
 /// # Errors
-/// As [`recover`].
+/// Same as [`recover`].
 pub fn recover_shard(recovery: &mut Recovery) -> Result<(ShardState, u64), RecoverError> {
     recover_shard_packing(recovery, Packing::NONE)
 }
 
-/// [`recover_packing`] from what a log found when it was opened. Waits for disk reads.
+/// Runs [`recover_packing`] on the checkpoint and blocks of a newly opened log. Blocks on disk
+/// reads.
 ///
 /// # Errors
-/// As [`recover`].
+/// Same as [`recover`].
 pub fn recover_shard_packing(
     recovery: &mut Recovery,
     packing: Packing,

@@ -1,14 +1,14 @@
-//! How the cursor of a replicator is told from that of a subscription. Its name is not enough: the admin API and
-//! initial subscriptions accept any name.
+//! Distinguishes a replicator's cursor from a subscription's cursor. The name alone is not enough,
+//! because the admin API and initial subscriptions accept any name.
 
 use crate::{Position, TopicState};
 
-/// What the name of such a cursor begins with, as in Pulsar.
+/// The name prefix of a replicator's cursor, as in Pulsar.
 pub const CURSOR_PREFIX: &str = "pulsar.repl.";
-/// The first initial property of such a cursor. Its value is the target cluster.
+/// The key of the first initial property of a replicator's cursor. Its value is the target cluster.
 pub const TARGET_PROPERTY: &str = "vela.replicates_to";
 
-/// The cluster to which a cursor with this name and these initial properties replicates, if it does.
+/// Returns the target cluster if the name and initial properties identify a replicator's cursor.
 pub fn target_of<'a>(name: &str, properties: &'a [(String, String)]) -> Option<&'a str> {
     match properties {
         [(key, cluster), ..] if key == TARGET_PROPERTY && name.starts_with(CURSOR_PREFIX) => {
@@ -18,16 +18,17 @@ pub fn target_of<'a>(name: &str, properties: &'a [(String, String)]) -> Option<&
     }
 }
 
-/// A property of the topic while acknowledgments are on their way to or from other clusters. They concern only entries after
-/// its position, which are kept.
+/// A topic property that is set while acknowledgments are being replicated to or from other
+/// clusters. Its value is a position; those acknowledgments concern only later entries, which are
+/// retained.
 pub const UNSETTLED_PROPERTY: &str = "replicated/unsettled";
 
-/// The value of a property that is a position.
+/// Encodes a position as the value of a topic property.
 pub fn position_value(at: Position) -> Vec<u8> {
     [at.ledger.to_le_bytes(), at.entry.to_le_bytes()].concat()
 }
 
-/// The position in such a property.
+/// Decodes the position stored in the topic property `key`.
 pub fn position_property(topic: &TopicState, key: &str) -> Option<Position> {
     let [ledger, entry] = topic.properties.get(key)?.as_chunks().0 else {
         return None;

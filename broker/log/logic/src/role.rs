@@ -4,21 +4,23 @@ use crate::CursorState;
 use crate::replicators::target_of;
 use crate::summary::COMPACTION_CURSOR;
 
-/// What a cursor is for. It is not stored, but follows from the name and the initial properties.
+/// The purpose of a cursor. It is not stored, but derived from the cursor's name and initial
+/// properties.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum CursorRole {
     /// A durable subscription of an application.
     Durable,
-    /// A subscription of an application that the log does not have.
+    /// A non-durable subscription of an application, which is not recorded in the log.
     Reader,
-    /// It keeps entries until they are compacted. No policy moves or deletes it.
+    /// The compaction cursor, which retains entries until they are compacted. No policy moves or
+    /// deletes it.
     Compaction,
-    /// It is read for another cluster.
+    /// The cursor of a geo-replicator, which reads entries for another cluster.
     Replicator,
 }
 
 impl CursorRole {
-    /// The role of a durable cursor that is no replicator.
+    /// Returns the role of a durable, non-replicator cursor, based on its name.
     pub fn named(name: &str) -> Self {
         match name {
             COMPACTION_CURSOR => Self::Compaction,
@@ -28,7 +30,7 @@ impl CursorRole {
 }
 
 impl CursorState {
-    /// What the cursor is for.
+    /// Returns the cursor's role: durable subscription, compaction or replicator.
     pub fn role(&self) -> CursorRole {
         match target_of(&self.name, &self.properties) {
             Some(_) => CursorRole::Replicator,

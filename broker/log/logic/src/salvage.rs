@@ -1,8 +1,8 @@
 //! Replays a log from which records are missing.
 //!
-//! The remaining records imply much about the missing ones: an entry implies its topic, its ledger and all entries
-//! before it, and an acknowledgment implies its cursor. The implied state is added, with empty entries, so that all
-//! intact records still apply.
+//! The surviving records imply much about the missing ones: an entry implies its topic, its ledger
+//! and all earlier entries, and an acknowledgment implies its cursor. The implied state is added,
+//! using empty entries, so that all intact records can still be applied.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,50 +16,56 @@ use super::sorted::{Change, Disk, Tables};
 use super::wal::WalError;
 use super::{AckState, CursorState, Damage, Position, ShardState, TopicState};
 
-/// Names of subscriptions that a repair makes begin with this.
+/// The name prefix of subscriptions that a repair creates.
 const RECOVERED: &str = "recovered";
 
-/// For each ledger of a topic, an entry that it is known to have had.
+/// The highest entry id known to have existed in each ledger, keyed by topic and ledger id.
 pub type LastEntries = BTreeMap<(TopicId, i64), i64>;
 
-/// What a replay has assumed, beside lost entries.
+/// An assumption that replay made in place of a lost record, other than for lost entries.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Assumed {
-    /// The record that created this topic is lost, or its stored state. The name is empty unless a catalog has told it.
+    /// The topic's creation record or its state in a catalog is lost. The topic's name is empty
+    /// unless it was recovered from a catalog.
     Topic(TopicId),
-    /// The record that created this subscription is lost, and with it the name.
+    /// The subscription's creation record is lost, and so is its original name.
     Cursor(TopicId, String),
-    /// A subscription of this topic may be lost, so a new one keeps its entries.
+    /// A subscription of this topic may be lost, so a new subscription with this name retains the
+    /// topic's entries.
     Hold(TopicId, String),
 }
 
-/// A replay that tolerates missing records.
+/// A log replay that tolerates missing records by inferring the state that they created.
 #[derive(Debug, Default)]
 pub struct Salvage {
-    /// It has no catalogs.
+    /// The replayed shard state. It lists no catalogs; their topics are in `stored`.
     state: ShardState,
-    /// The topics that are in catalogs. One is [loaded](Self::load) before anything changes it.
+    /// The topics that are stored in catalogs. Each is [loaded](Self::load) before a record
+    /// modifies it.
     stored: Outlines,
     /// The time that replaces lost timestamps, in milliseconds since 1970.
     now_ms: u64,
-    /// Numbers that were assigned in records which are lost. Any other number without a topic or cursor was deleted.
+    /// Topic and cursor ids that were assigned by lost records. Any other assigned id without a
+    /// topic or cursor was deleted.
     unseen_topics: Vec<Range<TopicId>>,
     unseen_cursors: BTreeMap<TopicId, Vec<Range<CursorId>>>,
     /// Ledgers that are known from copies of their entries, in the log or in sorted files.
     last_entries: LastEntries,
-    /// Copies of entries that the state does not have.
+    /// The last entry of each ledger for which copies were found that the state does not contain.
     orphans: LastEntries,
-    /// Topics that took entries after records of unknown content were lost; `None` until any were.
+    /// The topics that received entries after records of unknown content were lost. `None` as long
+    /// as no such record is lost.
     written_since_loss: Option<TopicIds>,
-    /// Stored topics whose state is lost, each with its name if that is known.
+    /// The topics whose state in a catalog is lost, each with its name if known.
     lost_states: BTreeMap<TopicId, Option<String>>,
-    /// Topics that are rebuilt from their records and entries, and have not been [recalled](Self::recall).
+    /// The topics that were reconstructed from their records and entries, and whose names have not
+    /// been [recovered](Self::recall).
     implied: BTreeSet<TopicId>,
     assumed: Vec<Assumed>,
 }
 
 impl Salvage {
-    /// Begins with the state of a checkpoint, or an empty one.
+    /// Starts a replay from a checkpoint's state, or from an empty state.
     pub fn new(mut state: ShardState, last_entries: LastEntries, now_ms: u64) -> Self {
         state.idle.verify_packing();
         Self {
@@ -70,7 +76,7 @@ impl Salvage {
         }
     }
 
-    /// Notes that records of unknown content are missing at this point.
+    /// Records that log records of unknown content are missing at this point of the replay.
     pub fn lose(&mut self) {
         self.written_since_loss.get_or_insert_default();
         self.state.idle.parts = Parts::default();
@@ -80,14 +86,15 @@ impl Salvage {
         self.state.has_topic(id) || self.stored.ids().contains(id)
     }
 
-    /// The state of a topic, or the outline of a stored one.
+    /// Returns a topic's state, or only its name and ledgers (outline) if the topic is stored in a
+    /// catalog.
     fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         self.state
             .topic(id)
             .or_else(|| self.stored.get(id).map(Cow::Owned))
     }
 
-    /// Takes those of these topics out of their catalogs that are stored.
+    /// Loads the full state of each topic in `ids` that is still stored in a catalog.
     pub(crate) async fn load(
         &mut self,
         ids: impl IntoIterator<Item = TopicId>,
@@ -106,7 +113,8 @@ impl Salvage {
         Ok(())
     }
 
-    /// Loads the stored topics that [`Self::imply_rest`] and [`Self::finish`] will change.
+    /// Loads from their catalogs the topics that [`Self::imply_rest`] and [`Self::finish`] will
+    /// modify.
     pub(crate) async fn load_for_end(&mut self, disk: &impl Disk) -> Result<(), WalError> {
         let mut ids = TopicIds::new();
         for (&(id, ledger), &entry) in &self.last_entries {
@@ -123,16 +131,17 @@ impl Salvage {
         self.load(ids, disk).await
     }
 
-    /// Whether an entry at this position would be the next one of its topic, or a copy of one that it has.
+    /// Returns whether an entry at `at` would be the topic's next entry, or a copy of an existing
+    /// one.
     pub fn expects(&mut self, topic: TopicId, at: Position) -> bool {
         let ledgers = self.state.topic_mut(topic).map(|topic| &topic.ledgers);
         ledgers.is_some_and(|ledgers| ledgers.next_position() == Some(at) || ledgers.contains(at))
     }
 
-    /// [`ShardState::apply`], after adding the state that the record implies.
+    /// Adds the state that `record` implies, and then calls [`ShardState::apply`].
     ///
     /// # Errors
-    /// If the record still contradicts the state. It changes nothing then.
+    /// Fails if the record still contradicts the state, in which case the record has no effect.
     pub fn apply(&mut self, record: Record<'_>, seq: u64, offset: u32) -> Result<(), Damage> {
         if let Record::Tables { change } = record {
             return self.change_tables(Change::decode(change)?, seq, offset);
@@ -177,7 +186,7 @@ impl Salvage {
                 };
                 self.state.apply(entry, seq, offset)
             }
-            // Deduplication forgets a producer whose name is lost.
+            // Ignore a producer whose name is lost. Deduplication no longer tracks it.
             (Err(Damage::Sequence { .. }), _) if self.written_since_loss.is_some() => Ok(()),
             (Err(Damage::LedgerExtents { .. }), Record::Moved { at, .. })
                 if !self.last_entries.contains_key(&(id, at.ledger)) =>
@@ -195,7 +204,7 @@ impl Salvage {
         }
     }
 
-    /// The whole state of a topic follows, or its deletion, so what was lost of it no longer matters.
+    /// Clears all recorded losses of a topic, because its full state or its deletion follows.
     fn settle(&mut self, id: TopicId) {
         self.imply_numbers(id.saturating_add(1));
         take(&mut self.unseen_topics, id);
@@ -206,7 +215,8 @@ impl Salvage {
         }
     }
 
-    /// A catalog has the states of its live topics at this point of the log. Returns whether it is damaged.
+    /// Scans a catalog, whose states replace those of its live topics at this point of the log.
+    /// Returns whether the catalog is damaged.
     pub(crate) async fn add_catalog(
         &mut self,
         catalog: &Catalog,
@@ -223,7 +233,8 @@ impl Salvage {
         Ok(scan.is_damaged)
     }
 
-    /// A catalog has lost the state of a topic. That costs nothing if the replay has brought the topic this far.
+    /// Records that a catalog has lost a topic's state. Nothing is lost if the replay already has
+    /// the topic's state up to this point.
     fn lose_state(&mut self, id: TopicId, name: Option<String>) {
         if !self.has(id) {
             let name = name.or_else(|| self.lost_states.remove(&id).flatten());
@@ -232,12 +243,14 @@ impl Salvage {
         }
     }
 
-    /// See [`Self::lose_state`].
+    /// Returns the topics whose state in a catalog is lost, with their names if known; see
+    /// [`Self::lose_state`].
     pub(crate) fn lost_states(&self) -> &BTreeMap<TopicId, Option<String>> {
         &self.lost_states
     }
 
-    /// The number of stored topics of which nothing is left.
+    /// Returns the number of topics whose state in a catalog is lost and that could not be
+    /// reconstructed.
     pub(crate) fn vanished(&self) -> usize {
         self.lost_states.keys().filter(|id| !self.has(**id)).count()
     }
@@ -246,8 +259,8 @@ impl Salvage {
         &self.state.tables
     }
 
-    /// Gives a topic that was rebuilt the name and the subscriptions of an earlier state. Their acknowledgments do not
-    /// count, since a seek may have followed.
+    /// Restores the name and subscriptions of a reconstructed topic from an outdated state. The
+    /// outdated acknowledgments are ignored, because a seek may have followed.
     pub(crate) fn recall(&mut self, earlier: TopicState) {
         let id = earlier.id;
         self.imply_topic(id, false);
@@ -270,8 +283,9 @@ impl Salvage {
         self.state.weigh(id);
     }
 
-    /// A sort implies the entries that it has sorted. After a loss, a table replaces all that have entries of its
-    /// sorts: the records of the merges between them may be missing.
+    /// Applies a change to the list of tables, first adding the entries that a sort implies. After
+    /// a loss, a new table replaces all tables that overlap its sort numbers, because the records
+    /// of intermediate merges may be missing.
     fn change_tables(&mut self, mut change: Change, seq: u64, offset: u32) -> Result<(), Damage> {
         for &(topic, through) in &change.sorted {
             self.imply_topic(topic, false);
@@ -303,10 +317,11 @@ impl Salvage {
             || !self.lost_states.is_empty()
     }
 
-    /// Adds the topics and entries that only copies tell of, after the last record, which is in block `seq`.
+    /// Adds the topics and entries that are known only from copies. Call this after the last
+    /// record, which is in block `seq`.
     ///
     /// # Errors
-    /// If they contradict the state.
+    /// Fails if those entries contradict the state.
     pub fn imply_rest(&mut self, seq: u64) -> Result<(), Damage> {
         let mut topics: TopicIds = self.last_entries.keys().map(|(id, _)| *id).collect();
         topics
@@ -317,7 +332,7 @@ impl Salvage {
         })
     }
 
-    /// All numbers below `end` have been given to topics.
+    /// Records that all topic ids below `end` have been assigned.
     fn imply_numbers(&mut self, end: TopicId) {
         let next = self.state.next_topic;
         self.unseen_topics.extend((next < end).then_some(next..end));
@@ -388,7 +403,8 @@ impl Salvage {
         Ok(())
     }
 
-    /// Makes `next` the position of the topic's next entry, if the topic has not reached it yet.
+    /// Appends empty entries so that `next` becomes the topic's next position, unless the topic has
+    /// already reached it.
     fn reach(&mut self, id: TopicId, next: Position, seq: u64, offset: u32) -> Result<(), Damage> {
         self.fill_before(id, next.ledger, seq, offset)?;
         match self.state.topic_mut(id) {
@@ -397,13 +413,14 @@ impl Salvage {
         }
     }
 
-    /// Ledgers that were found too late to be inserted in order. A second replay that begins with them keeps their
-    /// entries.
+    /// Returns the ledgers that were found too late to be inserted in order. A second replay that
+    /// starts with them preserves their entries.
     pub fn take_orphans(&mut self) -> LastEntries {
         std::mem::take(&mut self.orphans)
     }
 
-    /// The state, in which topics of [`Assumed::Topic`] may have no name yet, the stored topics, and what was assumed.
+    /// Finishes the replay. Returns the state, the topics stored in catalogs, and the assumptions
+    /// made. Topics listed as [`Assumed::Topic`] may have no name yet.
     pub(crate) fn finish(mut self) -> (ShardState, Outlines, Vec<Assumed>) {
         if self.written_since_loss.is_none() && self.lost_states.is_empty() {
             return (self.state, self.stored, self.assumed);
@@ -415,7 +432,8 @@ impl Salvage {
         }));
         self.last_entries.clear();
         self.keep_newest_topics();
-        // A state from a catalog names the sorts that have its entries.
+        // A topic state from a catalog may reference sort numbers whose records are lost, so
+        // continue above the highest one.
         let topics = (self.state.ids() | self.stored.ids()).into_iter();
         let sorts = topics.filter_map(|id| {
             self.outline(id)?
@@ -435,7 +453,8 @@ impl Salvage {
                 .unseen_cursors
                 .get(&id)
                 .is_some_and(|it| !it.is_empty());
-            // Compacted views have no subscriptions, and topics without a name get a namespace that keeps everything.
+            // Skip topics that are not served: compacted views have no subscriptions, and nameless
+            // topics go to a namespace with unlimited retention.
             if topic.is_served() && (skipped || topic.cursors.is_empty() && written.contains(id)) {
                 let cursor = topic.next_cursor;
                 topic.next_cursor = cursor.saturating_add(1);
@@ -446,7 +465,8 @@ impl Salvage {
         (self.state, self.stored, self.assumed)
     }
 
-    /// A name that is used again implies a deletion whose record is lost. Hashes spare holding all names at once.
+    /// Keeps only the newest topic with each name, because a reused name implies a lost deletion
+    /// record. Names are compared by hash first, to avoid holding them all in memory.
     fn keep_newest_topics(&mut self) {
         let name = |id| Some(self.outline(id)?.name.clone()).filter(|it| !it.is_empty());
         let hash = |id| Some((crc32c::crc32c(name(id)?.as_bytes()), id));
@@ -472,7 +492,7 @@ impl Salvage {
     }
 }
 
-/// Opens the ledger of `next` if it is a new one, and appends entries without bytes up to there.
+/// Opens the ledger of `next` if it is new, and appends empty entries up to `next`.
 fn fill(
     topic: &mut TopicState,
     next: Position,
@@ -504,7 +524,7 @@ fn add_cursor(topic: &mut TopicState, id: CursorId) -> String {
     name
 }
 
-/// Removes a number from the ranges. False if it is in none.
+/// Removes `id` from the ranges. Returns false if no range contains it.
 fn take(ranges: &mut Vec<Range<u32>>, id: u32) -> bool {
     let Some(at) = ranges.iter().position(|range| range.contains(&id)) else {
         return false;
@@ -515,7 +535,7 @@ fn take(ranges: &mut Vec<Range<u32>>, id: u32) -> bool {
     true
 }
 
-/// Of the cursors with one name, keeps that with the highest number.
+/// Keeps only the cursor with the highest id among cursors that share a name.
 fn keep_newest_cursors(cursors: &mut BTreeMap<CursorId, Box<CursorState>>) {
     let newest = BTreeMap::from_iter(cursors.iter().map(|(id, it)| (it.name.clone(), *id)));
     cursors.retain(|id, it| it.name.is_empty() || newest.get(&it.name) == Some(id));

@@ -1,12 +1,13 @@
-//! The deduplication state of a topic: the highest sequence id that each producer name has stored.
+//! The deduplication state of a topic: the highest stored sequence id of each producer name.
 //!
-//! The numbers are a part of the log's state. An entry of a topic with deduplication carries its producer and its
-//! highest sequence id in its own record, so both are committed together or not at all, and recovery (checkpoint and
-//! the records after it) finds exactly the numbers the broker had. There is no snapshot beside the log that could be
-//! older than it.
+//! This state is part of the log. With deduplication, an entry's record includes its producer and
+//! its highest sequence id, so both are committed atomically, and recovery (the checkpoint plus
+//! later records) restores exactly the values that the broker had. There is no separate snapshot
+//! that could lag behind the log.
 //!
-//! A replicator is remembered by the position of its last entry in the source cluster. The entry's number takes the
-//! place of the sequence id, and a record before the first entry of each source ledger names that ledger.
+//! A replicator is tracked by the position of its last entry in the source cluster. The entry id
+//! takes the place of the sequence id, and a record before the first entry of each source ledger
+//! names that ledger.
 
 use std::collections::BTreeMap;
 
@@ -15,31 +16,35 @@ use super::record::TopicId;
 use super::state::Damage;
 use vela_base::invariant::invariant;
 
-/// A producer's number in its topic's sequences: unique, rising, never reused.
+/// A producer's id in its topic's deduplication state (not a message sequence id). Ids increase and
+/// are never reused.
 pub type SequenceId = u32;
 
-/// Begins the name of a [mark](Sequence::is_mark). It would be a replicator of a cluster without a name.
+/// The producer name prefix of a [replication mark](Sequence::is_mark). It cannot clash with a real
+/// replicator, whose cluster name would have to be empty.
 pub const MARK_PREFIX: &str = "pulsar.repl.-->";
 
-/// One producer name.
+/// The deduplication state of one producer name.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Sequence {
     /// The producer's name.
     pub name: String,
-    /// The producer's highest sequence id; -1 before the first. Signed, as in Java.
+    /// The producer's highest stored sequence id, or -1 before its first entry. Signed, as in Java.
     pub highest: i64,
-    /// For a replicator, the ledger of the source cluster in which `highest` is an entry's number; otherwise -1.
+    /// For a replicator, the source cluster's ledger in which `highest` is an entry id. Otherwise
+    /// -1.
     pub source_ledger: i64,
 }
 
 impl Sequence {
-    /// Whether this is the position of another Vela's replicator, which is never forgotten.
+    /// Returns whether this is a replication mark: the position of another Vela cluster's
+    /// replicator, which never expires.
     pub fn is_mark(&self) -> bool {
         self.name.starts_with(MARK_PREFIX)
     }
 }
 
-/// The producers of one topic, by number and by name.
+/// The deduplication state of one topic's producers, indexed by id and by name.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Sequences {
     known: BTreeMap<SequenceId, Sequence>,
@@ -48,10 +53,11 @@ pub struct Sequences {
 }
 
 impl Sequences {
-    /// Adds a producer. Live, `id` is [`Self::next`]. A name that exists already is reset.
+    /// Starts tracking a producer. Outside of replay, `id` is [`Self::next`]. An existing producer
+    /// with the same name is reset.
     ///
     /// # Errors
-    /// [`Damage::Sequence`] if the number was assigned before; nothing changes then.
+    /// Returns [`Damage::Sequence`] and changes nothing if `id` was assigned before.
     pub fn open(
         &mut self,
         topic: TopicId,
@@ -81,7 +87,7 @@ impl Sequences {
         Ok(())
     }
 
-    /// Each producer has one name and one number.
+    /// Checks the invariant that producer ids and names map one to one.
     fn check(&self, id: SequenceId) {
         invariant!(
             self.known.len() == self.names.len(),
@@ -91,7 +97,7 @@ impl Sequences {
         );
     }
 
-    /// Forgets a producer.
+    /// Stops tracking a producer, and returns its state.
     pub fn close(&mut self, id: SequenceId) -> Option<Sequence> {
         let gone = self.known.remove(&id)?;
         self.names.remove(&gone.name);
@@ -99,10 +105,11 @@ impl Sequences {
         Some(gone)
     }
 
-    /// Notes that a producer has stored an entry. A producer that was removed meanwhile stays removed.
+    /// Records that a producer has stored an entry with sequence id `highest`. A producer that was
+    /// removed meanwhile stays removed.
     ///
     /// # Errors
-    /// [`Damage::Sequence`] if the number was never assigned.
+    /// Returns [`Damage::Sequence`] if `id` was never assigned.
     pub fn store(&mut self, topic: TopicId, id: SequenceId, highest: i64) -> Result<(), Damage> {
         if let Some(sequence) = self.known.get_mut(&id) {
             sequence.highest = sequence.highest.max(highest);
@@ -111,10 +118,11 @@ impl Sequences {
         self.given(topic, id)
     }
 
-    /// A replicator continues with a ledger of its source cluster, of which no entry is stored yet.
+    /// Records that a replicator has moved on to a new ledger of its source cluster, from which no
+    /// entry is stored yet.
     ///
     /// # Errors
-    /// [`Damage::Sequence`] if the number was never assigned.
+    /// Returns [`Damage::Sequence`] if `id` was never assigned.
     pub fn begin_source_ledger(
         &mut self,
         topic: TopicId,
@@ -133,10 +141,10 @@ impl Sequences {
         Some(Position::new(sequence.source_ledger, sequence.highest))
     }
 
-    /// A number that was assigned may be deleted by now; a number that was never assigned is damage.
+    /// Checks that producer id `id` has been assigned. The producer may have been removed since.
     ///
     /// # Errors
-    /// [`Damage::Sequence`].
+    /// Returns [`Damage::Sequence`] if `id` was never assigned.
     pub fn given(&self, topic: TopicId, id: SequenceId) -> Result<(), Damage> {
         if id < self.next {
             return Ok(());
@@ -148,12 +156,12 @@ impl Sequences {
         })
     }
 
-    /// The number of a name.
+    /// Returns the id of the producer with this name.
     pub fn find(&self, name: &str) -> Option<SequenceId> {
         self.names.get(name).copied()
     }
 
-    /// The name of a number.
+    /// Returns the name of the producer with this id.
     pub fn name(&self, id: SequenceId) -> Option<&str> {
         Some(&self.known.get(&id)?.name)
     }
@@ -163,17 +171,18 @@ impl Sequences {
         self.known.get(&id).map(|sequence| sequence.highest)
     }
 
-    /// All producers, by number.
+    /// Iterates over all tracked producers in id order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (SequenceId, &Sequence)> {
         self.known.iter().map(|(id, sequence)| (*id, sequence))
     }
 
-    /// The producers that deduplication may forget: all but the marks.
+    /// Iterates over the producers whose deduplication state may expire, which is all except
+    /// replication marks.
     pub fn expiring(&self) -> impl Iterator<Item = SequenceId> {
         self.iter().filter(|(_, it)| !it.is_mark()).map(|it| it.0)
     }
 
-    /// How many producers are known.
+    /// Returns the number of tracked producers.
     pub fn len(&self) -> usize {
         self.known.len()
     }
@@ -183,7 +192,7 @@ impl Sequences {
         self.known.is_empty()
     }
 
-    /// The number the next producer gets.
+    /// Returns the id that the next producer will get.
     pub fn next(&self) -> SequenceId {
         self.next
     }

@@ -1,9 +1,9 @@
-//! The writing side of a shard: appends records to the open block, submits blocks to be written, and reads entries
-//! back.
+//! The write path of a shard: appends records to the open block, submits blocks for writing, and
+//! reads entries back.
 //!
-//! A shard does no IO. The runtime takes blocks from [`ShardLog::next_write`] and reports their commit to
-//! [`ShardLog::acknowledge`]. It takes block numbers from [`ShardLog::take_reads`] and passes each outcome to
-//! [`ShardLog::loaded`].
+//! A shard does no IO. The runtime takes blocks from [`ShardLog::next_write`] and reports their
+//! commit to [`ShardLog::commit`]. It takes block numbers from [`ShardLog::take_reads`] and passes
+//! each result to [`ShardLog::loaded`].
 
 use std::collections::VecDeque;
 
@@ -30,9 +30,11 @@ use crate::block::{
 };
 use vela_base::invariant::{broken, invariant, subtract};
 
-/// Cuts remembered for [`ShardLog::bytes_since_checkpoint`].
+/// Number of recent checkpoint boundaries (cuts) remembered for
+/// [`ShardLog::bytes_since_checkpoint`].
 const CUTS_MAX: usize = 4;
-/// For a shorter entry, a second pass is quicker than combining checksums.
+/// Minimum entry size in bytes for deriving a record's checksum from the entry's. For shorter
+/// entries, checksumming the bytes again is faster.
 const COMBINED_MIN: usize = 8 << 10;
 
 /// The location of an appended record.
@@ -40,19 +42,19 @@ const COMBINED_MIN: usize = 8 << 10;
 pub struct Appended {
     /// The block's number. The record is committed when the block is.
     pub seq: u64,
-    /// Where in the block the record begins, bytes.
+    /// Byte offset of the record in the block.
     pub offset: u32,
 }
 
-/// A record above the shard's limit. Nothing was appended.
+/// The error for a record that exceeds the shard's size limit. Nothing was appended.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
 #[error(
     "a log record of {bytes} bytes is larger than the limit of {max} bytes: raise maxMessageSize or send less at once"
 )]
 pub struct TooLarge {
-    /// The record's size.
+    /// The record's size, in bytes.
     pub bytes: usize,
-    /// The limit.
+    /// The maximum allowed size, in bytes.
     pub max: usize,
 }
 
@@ -61,37 +63,41 @@ pub struct TooLarge {
 pub enum Read {
     /// The entry as published, a slice of its block.
     Entry(Bytes),
-    /// The entry is not in memory and will be read; try again when [`ShardLog::take_woken`] names its topic. An entry of the open
-    /// block is a miss too: only committed entries should be read.
+    /// The entry is not in memory and will be fetched. Retry when [`ShardLog::take_woken`] returns
+    /// its topic. An entry in the open block is also a miss, because only committed entries should
+    /// be read.
     Miss,
-    /// There is no such entry (any more).
+    /// The entry does not exist, or no longer exists.
     Gone,
     /// The block is damaged, or the entry is not where it should be.
     Corrupt,
 }
 
-/// Where the last read of a reader ended; makes reading in order cheap. One per reader, [`Default`] at first.
+/// The location at which a reader's last read ended, which makes sequential reads cheap. Each
+/// reader keeps one, starting from [`Default`].
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct ReadHint {
     topic: TopicId,
     ledger: i64,
     seq: u64,
-    /// Where the record after the last one read begins.
+    /// Offset in the block of the record after the last one read.
     offset: u32,
-    /// The entry after the last one read.
+    /// The id of the entry after the last one read.
     entry: i64,
-    /// Entries below this one are in the same block.
+    /// Exclusive end of the entry ids that are in the same block.
     end: i64,
 }
 
 impl ReadHint {
-    /// The block of the last entry read; `None` if that entry was read without its block, or there was none.
+    /// Returns the block of the last entry read. Returns `None` if nothing was read yet, or if the
+    /// entry did not come from a cached block.
     #[inline]
     pub fn block(&self) -> Option<u64> {
         (self.seq > 0).then_some(self.seq)
     }
 
-    /// That of a reader which has got this entry without its block.
+    /// Returns the hint for a reader that has just read the entry at `at` from somewhere other than
+    /// a cached block.
     fn after(topic: TopicId, at: Position) -> Self {
         Self {
             topic,
@@ -101,7 +107,8 @@ impl ReadHint {
         }
     }
 
-    /// Whether the reader goes on in order, if it reads this one next.
+    /// Returns whether reading `at` next would be sequential, allowing up to `skipped_max` skipped
+    /// entries.
     fn leads_to(&self, topic: TopicId, at: Position, skipped_max: i64) -> bool {
         let is_near = (self.entry..=self.entry + skipped_max).contains(&at.entry);
         let is_next = (self.ledger == at.ledger && is_near) || at.entry == 0;
@@ -109,7 +116,7 @@ impl ReadHint {
     }
 }
 
-/// The writing side of one shard, and its blocks in memory.
+/// The write path of one shard's log, together with its cached blocks.
 #[derive(Debug)]
 pub struct ShardLog {
     index: u32,
@@ -119,26 +126,28 @@ pub struct ShardLog {
     open: Option<BlockBuilder>,
     /// Number of the open block, or of the next one.
     open_seq: u64,
-    /// Sealed and not committed: all blocks after `committed` and before `open_seq`.
+    /// The sealed but uncommitted blocks, which are all blocks after `committed` and before
+    /// `open_seq`.
     uncommitted: VecDeque<Block>,
     uncommitted_bytes: usize,
     /// The last block submitted to be written.
     submitted: u64,
     committed: u64,
-    /// The last block that headers may call synced. It lags `committed` when writes are not synced.
+    /// The last block that new block headers may declare as synced. It lags behind `committed` when
+    /// writes are not synced.
     synced: u64,
-    /// The source of the shard's ledger ids.
+    /// The allocator of the shard's ledger ids.
     pub ids: LedgerIds,
-    /// Bytes of all blocks ever sealed here.
+    /// Total size in bytes of all blocks sealed since this log was created.
     sealed_bytes: u64,
-    /// Block number and `sealed_bytes` at the last cuts.
+    /// The block number and `sealed_bytes` at each recent checkpoint boundary (cut).
     cuts: VecDeque<(u64, u64)>,
     checkpoint_bytes: u64,
     cache: BlockCache,
     cold: ColdCache,
     ranges: RangeReads,
     tables: Tables,
-    /// See [`Self::scheduled`].
+    /// The topics whose delayed entries are indexed in the tables; see [`Self::scheduled`].
     scheduled: TopicIds,
     loading: Loading,
     head: Vec<u8>,
@@ -147,8 +156,9 @@ pub struct ShardLog {
 }
 
 impl ShardLog {
-    /// The shard `index` in `epoch`, whose next block is number `next_seq` (from 1); all earlier blocks are committed.
-    /// Its ledgers have ids from 1 on: set [`ids`](Self::ids) where there are other shards, or were other starts.
+    /// Creates the log of shard `index` in `epoch`. The next block is number `next_seq` (at least
+    /// 1), and all earlier blocks count as committed. Ledger ids start at 1, so set
+    /// [`ids`](Self::ids) if there are other shards or the broker has run before.
     pub fn new(index: u32, epoch: u64, next_seq: u64, config: ShardConfig) -> Self {
         invariant!(next_seq > 0, "shard {index} begins with block 0");
         let before = next_seq.saturating_sub(1);
@@ -180,7 +190,8 @@ impl ShardLog {
         }
     }
 
-    /// Has the blocks carry the nonce that the write-ahead log requires. To be called before the first record.
+    /// Sets the nonce that the write-ahead log requires in every block. Call this before appending
+    /// the first record.
     #[must_use]
     pub fn with_nonce(mut self, nonce: u64) -> Self {
         self.pool =
@@ -188,17 +199,18 @@ impl ShardLog {
         self
     }
 
-    /// What the shard may write.
+    /// Returns the storage format version that the shard may write.
     pub fn format(&self) -> Format {
         self.format
     }
 
-    /// Sets [`Self::format`]. It must not fall once the shard has written.
+    /// Sets [`Self::format`]. The format must not be lowered once the shard has written anything.
     pub fn set_format(&mut self, format: Format) {
         self.format = format;
     }
 
-    /// Takes the memory for further blocks from the idle buffers of its core. A core without any adopts this log's.
+    /// Makes this log allocate block buffers from its core's shared pool. If the core has no pool
+    /// yet, it adopts this log's pool.
     pub fn share_buffers(&mut self, of_core: &mut Option<BufferPool>) {
         match of_core {
             Some(pool) => self.pool.share_with(pool),
@@ -206,13 +218,14 @@ impl ShardLog {
         }
     }
 
-    /// Copies a record into the open block; seals the block before if it has no room left.
+    /// Copies a record into the open block, first sealing that block if the record does not fit.
     ///
-    /// Never refuses for a full budget, so that acks and cursor changes, which free memory, always succeed. Publishes
-    /// check [`Self::is_full`] first.
+    /// Never fails because the write budget is exhausted, so that acks and cursor changes, which
+    /// free memory, always succeed. Publishes check [`Self::is_full`] first.
     ///
     /// # Errors
-    /// [`TooLarge`] above `max_entry` and 2 MiB.
+    /// Returns [`TooLarge`] if an entry exceeds `max_entry`, or another record exceeds both
+    /// `max_entry` and 2 MiB.
     pub fn append(&mut self, record: &Record<'_>) -> Result<Appended, TooLarge> {
         debug_assert!(
             record.feature().is_none_or(|it| self.format.allows(it)),
@@ -231,15 +244,15 @@ impl ShardLog {
         appended
     }
 
-    /// The largest payload of a record that is no new entry, bytes.
+    /// Returns the maximum payload size in bytes of any record other than a new entry.
     fn record_max(&self) -> usize {
         self.config.max_entry.max(RECORD_MAX)
     }
 
-    /// [`Self::append`] of an entry: its bytes are copied once, here.
+    /// Like [`Self::append`], specialized for an entry. The entry's bytes are copied exactly once.
     ///
     /// # Errors
-    /// [`TooLarge`] above `max_entry`.
+    /// Returns [`TooLarge`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_entry(
         &mut self,
@@ -252,10 +265,10 @@ impl ShardLog {
         self.place(&head, data, Verified::default(), self.config.max_entry)
     }
 
-    /// [`Self::append_entry`] with the sequence id that deduplication remembers.
+    /// Like [`Self::append_entry`], but also stores the producer and sequence id for deduplication.
     ///
     /// # Errors
-    /// [`TooLarge`] above `max_entry`.
+    /// Returns [`TooLarge`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_sequenced(
         &mut self,
@@ -269,10 +282,12 @@ impl ShardLog {
         self.place(&head, data, Verified::default(), self.config.max_entry)
     }
 
-    /// Either of these for an entry whose own checksum, if it has one, is known to match. The record's is derived from it.
+    /// Appends an entry, with deduplication fields if `sequence` is given. The entry's own
+    /// checksum, if present, must already be verified, because the record's checksum may be derived
+    /// from it.
     ///
     /// # Errors
-    /// [`TooLarge`] above `max_entry`.
+    /// Returns [`TooLarge`] if the entry exceeds `max_entry`.
     #[inline]
     pub fn append_verified(
         &mut self,
@@ -296,7 +311,8 @@ impl ShardLog {
         }
     }
 
-    /// `max` is the largest payload.
+    /// Appends a record to the open block, or to a new block if it does not fit. `max` is the
+    /// maximum payload size.
     #[inline]
     fn place(
         &mut self,
@@ -334,7 +350,8 @@ impl ShardLog {
         }
         self.seal();
         let mut open = BlockBuilder::new(&self.pool, self.config.block_bytes.max(whole));
-        // Under load a block gets about as large as the one that is still being written.
+        // Presize the new block: under load it will grow to about the size of the block that is
+        // still being written.
         let ahead = self
             .uncommitted
             .back()
@@ -370,7 +387,7 @@ impl ShardLog {
         self.check_numbers();
     }
 
-    /// Verifies the order of the block numbers.
+    /// Checks the invariant `synced <= committed <= submitted <= sealed` on the block numbers.
     fn check_numbers(&self) {
         let sealed = self.open_seq - 1;
         invariant!(
@@ -387,13 +404,14 @@ impl ShardLog {
         );
     }
 
-    /// The number of the block that is open, or opens next: the next record goes there, or into a later one.
+    /// Returns the number of the open block, or of the next block to be opened. The next record
+    /// goes into that block or a later one.
     pub fn open_seq(&self) -> u64 {
         self.open_seq
     }
 
-    /// Seals the open block even if the disk is busy, and returns the number of the last sealed block. A checkpoint
-    /// that covers that number holds the state of this moment.
+    /// Seals the open block even if the disk is busy, and returns the number of the last sealed
+    /// block. A checkpoint of the current state covers exactly the blocks up to that number.
     pub fn cut(&mut self) -> u64 {
         self.seal();
         let last = self.open_seq - 1;
@@ -404,15 +422,16 @@ impl ShardLog {
         last
     }
 
-    /// Blocks that are submitted and not committed.
+    /// Returns the number of blocks that are submitted but not yet committed.
     fn in_flight(&self) -> usize {
         (self.submitted - self.committed) as usize
     }
 
-    /// Notes that all blocks up to `upto` are committed and those up to `synced` are synced. `upto` never decreases or
-    /// exceeds the last submitted block. Block headers claim only `synced`, so that a torn end is not taken for damage
-    /// where writes are not synced. `synced` may be ahead of `upto`: of several outcomes that arrive at once, the first
-    /// sees the newest state of the log.
+    /// Records that all blocks up to `upto` are committed, and those up to `synced` are synced.
+    /// `upto` must not decrease or exceed the last submitted block. Block headers declare only
+    /// `synced`, so that a torn tail of unsynced writes is not mistaken for damage. `synced` may be
+    /// ahead of `upto`, because the first of several batched commit events already sees the log's
+    /// newest sync state.
     pub fn commit(&mut self, upto: u64, synced: u64) {
         invariant!(
             (self.committed..=self.submitted).contains(&upto),
@@ -429,7 +448,8 @@ impl ShardLog {
                 block.retained(),
                 "bytes of blocks on their way"
             );
-            // The cache may compact the block, and this is the last other reference to its memory.
+            // Drop this reference first, so that the original buffer is freed if the cache compacts
+            // the block.
             drop(block);
             self.cache.unpin(seq);
         }
@@ -454,12 +474,13 @@ impl ShardLog {
         self.committed
     }
 
-    /// Memory of all uncommitted blocks, the open one included, in bytes.
+    /// Returns the memory used by all uncommitted blocks including the open block, in bytes.
     pub fn uncommitted_bytes(&self) -> usize {
         self.uncommitted_bytes + self.open.as_ref().map_or(0, BlockBuilder::retained)
     }
 
-    /// Whether publishes must wait.
+    /// Returns whether the uncommitted blocks have reached their memory budget, so that publishes
+    /// must wait.
     pub fn is_full(&self) -> bool {
         self.uncommitted_bytes() >= self.config.budget_bytes
     }
@@ -474,17 +495,18 @@ impl ShardLog {
         self.config.segment_bytes as u64
     }
 
-    /// The shard's sizes.
+    /// Returns the shard's size limits.
     pub fn config(&self) -> &ShardConfig {
         &self.config
     }
 
-    /// The epoch.
+    /// Returns the epoch in which the log was opened.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Reads one entry of a topic. `hint` is the reader's own; reads in order then step from record to record.
+    /// Reads one entry of a topic. `hint` is the reader's own state, which lets sequential reads
+    /// step directly from record to record.
     #[inline]
     pub fn read_entry(
         &mut self,
@@ -524,18 +546,20 @@ impl ShardLog {
         Read::Entry(block.bytes().slice(found.data))
     }
 
-    /// Bytes of all blocks sealed since the start.
+    /// Returns the total size in bytes of all blocks sealed since the log was opened.
     pub fn sealed_bytes(&self) -> u64 {
         self.sealed_bytes
     }
 
-    /// Bytes of log written since the last checkpoint, or since this shard began.
+    /// Returns the number of log bytes written since the last checkpoint, or since the log was
+    /// opened.
     pub fn bytes_since_checkpoint(&self) -> u64 {
         let open = self.open.as_ref().map_or(0, |open| open.len() as u64);
         self.sealed_bytes + open - self.checkpoint_bytes
     }
 
-    /// A checkpoint covering block `seq`, a number that [`Self::cut`] returned, is on disk.
+    /// Records that a checkpoint covering block `seq` has been stored. `seq` must be a value
+    /// returned by [`Self::cut`].
     pub fn checkpoint_done(&mut self, seq: u64) {
         if !invariant!(
             seq <= self.committed,

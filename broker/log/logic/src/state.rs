@@ -1,7 +1,8 @@
-//! The state of a shard's topics, and how each record of the log changes it.
+//! The state of a shard's topics, and how each log record changes it.
 //!
-//! The engine owns the [`TopicState`]s and calls their methods as it appends the matching records; recovery calls
-//! [`ShardState::apply`], which calls the same methods. Calls in the order of the records give the same state.
+//! The engine owns the [`TopicState`]s and calls their methods as it appends the matching records.
+//! Recovery calls [`ShardState::apply`], which calls the same methods. Making the calls in record
+//! order produces the same state.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -18,79 +19,81 @@ use super::{
 use crate::replicators::{UNSETTLED_PROPERTY, position_property};
 use vela_base::invariant::invariant;
 
-/// The property of a topic of which `vela repair` has given up entries.
+/// The topic property that marks a topic in which `vela repair` has replaced lost entries.
 pub const REPAIRED: &str = "repaired";
-/// The prefix of the properties that say where subscriptions continue among delayed entries. They rely on the
-/// acknowledgments and the entries, so a repair deletes them.
+/// The key prefix of the topic properties (bookmarks) that record where a subscription resumes
+/// among its delayed entries. They depend on the acknowledgments and entries, so a repair deletes
+/// them.
 pub const BOOKMARKS: &str = "bookmark/";
 
-/// A record that does not fit the state before it: the log is damaged, or was not written by one owner.
+/// The error for a record that is inconsistent with the preceding state. The log is damaged, or was
+/// written by more than one owner.
 #[derive(Copy, Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Damage {
-    /// Not a record.
+    /// The bytes cannot be decoded as a record.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// The topic's number was never assigned, or is assigned twice.
+    /// A topic id was never assigned, or is assigned twice.
     #[error("topic number {topic} is out of order (the next new topic is {next})")]
     Topic {
-        /// The number.
+        /// The offending topic id.
         topic: TopicId,
-        /// The next number to be assigned.
+        /// The next topic id to be assigned.
         next: TopicId,
     },
-    /// The cursor's number was never assigned, or is assigned twice.
+    /// A cursor id was never assigned, or is assigned twice.
     #[error(
         "cursor number {cursor} of topic {topic} is out of order (the next new cursor is {next})"
     )]
     Cursor {
-        /// The topic.
+        /// The id of the cursor's topic.
         topic: TopicId,
-        /// The number.
+        /// The offending cursor id.
         cursor: CursorId,
-        /// The next number to be assigned.
+        /// The next cursor id to be assigned.
         next: CursorId,
     },
-    /// The number of a producer that deduplication tracks was never assigned, or is assigned twice.
+    /// A producer id in the deduplication state was never assigned, or is assigned twice.
     #[error(
         "producer number {sequence} of topic {topic} is out of order (the next new one is {next})"
     )]
     Sequence {
-        /// The topic.
+        /// The id of the producer's topic.
         topic: TopicId,
-        /// The number.
+        /// The offending producer id.
         sequence: u32,
-        /// The next number to be assigned.
+        /// The next producer id to be assigned.
         next: u32,
     },
-    /// A ledger's id does not rise.
+    /// A new ledger's id is not higher than the previous ledger's.
     #[error("ledger {ledger} is opened after ledger {last}")]
     LedgerOrder {
-        /// The ledger.
+        /// The id of the new ledger.
         ledger: i64,
-        /// The newest ledger before it.
+        /// The id of the previous ledger.
         last: i64,
     },
-    /// An entry is not the next one.
+    /// An entry does not have the topic's next position.
     #[error("entry {entry} is out of order (the next one is {})", Expected(*expected))]
     EntryOrder {
-        /// The entry.
+        /// The position of the offending entry.
         entry: Position,
         /// The position the next entry must have; `None` if no ledger is open.
         expected: Option<Position>,
     },
-    /// A ledger whose entries and extents contradict each other.
+    /// A ledger's entries are inconsistent with their indexed locations (extents).
     #[error("the places of ledger {ledger} contradict its entries")]
     LedgerExtents {
-        /// The ledger.
+        /// The id of the affected ledger.
         ledger: i64,
     },
-    /// A change of the tables that does not fit those that exist.
+    /// A change to the list of tables or catalogs is inconsistent with the existing ones.
     #[error("a change of the sorted files contradicts the ones before")]
     Tables,
-    /// A record changes a topic whose state is in a catalog.
+    /// A record modifies a topic that has not been loaded from its catalog.
     #[error("topic number {topic} is changed without having been loaded from its catalog")]
     Stored {
-        /// The topic.
+        /// The id of the affected topic.
         topic: TopicId,
     },
 }
@@ -111,43 +114,44 @@ impl std::fmt::Display for Expected {
 pub struct CursorState {
     /// The subscription's name.
     pub name: String,
-    /// The subscription's properties, as they were given.
+    /// The subscription's initial properties.
     pub properties: Vec<(String, String)>,
     /// The subscription's acknowledgments.
     pub acks: AckState,
 }
 
-/// A topic's state.
+/// The persistent state of a topic, as recorded in the log.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct TopicState {
-    /// The topic's number.
+    /// The topic's id within its shard.
     pub id: TopicId,
     /// The topic's full name.
     pub name: String,
-    /// Wall clock when it was created, milliseconds since 1970.
+    /// Creation time, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The topic's entries.
+    /// The topic's ledgers and the index of their entries.
     pub ledgers: Ledgers,
     /// The topic's durable cursors.
     ///
     /// They are boxed because a `BTreeMap` node allocates eleven values, even for one cursor.
     pub cursors: BTreeMap<CursorId, Box<CursorState>>,
-    /// The number the next cursor gets.
+    /// The id that the next cursor will get.
     pub next_cursor: CursorId,
     /// The last position, once the topic is terminated.
     pub terminated: Option<Position>,
-    /// Small named values.
+    /// The topic's properties, which are small named values.
     pub properties: BTreeMap<String, Vec<u8>>,
     /// The deduplication state.
     pub sequences: Sequences,
     /// The index that the next message gets in its broker entry metadata.
     pub next_index: u64,
-    /// `None` until the topic first has a part in a transaction.
+    /// The topic's transaction state. `None` until the topic first takes part in a transaction.
     pub transactions: Option<Box<Transactions>>,
 }
 
 impl TopicState {
-    /// Whether clients can open it, which they cannot with a compacted view.
+    /// Returns whether clients can open this topic. Internal topics such as compacted views are not
+    /// served.
     pub fn is_served(&self) -> bool {
         self.name.starts_with("persistent://") || self.name.starts_with("segment://")
     }
@@ -169,8 +173,8 @@ impl TopicState {
         }
     }
 
-    /// The oldest version in which a catalog can hold this state. A topic is packed in it, so that packing need not know
-    /// whether a cluster is upgraded.
+    /// Returns the oldest checkpoint version in which a catalog can encode this state. Topics are
+    /// packed in that version, so that packing need not know whether the cluster has been upgraded.
     pub(crate) fn packed_version(&self) -> u32 {
         let has_counts = |it: &CursorState| !it.acks.redeliveries().is_empty();
         match self.cursors.values().any(|it| has_counts(it)) {
@@ -179,8 +183,8 @@ impl TopicState {
         }
     }
 
-    /// Continues the index after an entry that has one in its broker entry metadata. Each entry holds its own index, so
-    /// an entry that is lost leaves a gap and shifts no other.
+    /// Updates `next_index` from an entry's broker entry metadata, if it has an index. Each entry
+    /// holds its own index, so a lost entry leaves a gap without shifting the others.
     pub fn follow_index(&mut self, entry: &[u8]) {
         let metadata = Entry::parse(entry).ok();
         let metadata = metadata.and_then(|entry| entry.decode_broker_metadata());
@@ -200,17 +204,18 @@ impl TopicState {
     /// Moves a replicator to the next ledger of its source cluster ([`Record::SourceLedger`]).
     ///
     /// # Errors
-    /// [`Damage::Sequence`] if the number was never assigned.
+    /// Returns [`Damage::Sequence`] if the producer id was never assigned.
     pub fn begin_source_ledger(&mut self, producer: SequenceId, ledger: i64) -> Result<(), Damage> {
         self.sequences
             .begin_source_ledger(self.id, producer, ledger)
     }
 
-    /// Adds a cursor ([`Record::CursorCreated`]). Live, `cursor` is [`Self::next_cursor`]. A mark-delete position ahead
-    /// of the last entry is moved back to it: future entries are never acknowledged in advance.
+    /// Adds a cursor ([`Record::CursorCreated`]). Outside of replay, `cursor` is
+    /// [`Self::next_cursor`]. A mark-delete position beyond the last entry is clamped to it, so
+    /// that future entries are never acknowledged in advance.
     ///
     /// # Errors
-    /// [`Damage::Cursor`] if the number was assigned before.
+    /// Returns [`Damage::Cursor`] if the cursor id was assigned before.
     pub fn create_cursor(
         &mut self,
         cursor: CursorId,
@@ -252,7 +257,8 @@ impl TopicState {
         self.cursors.remove(&cursor).map(|it| *it)
     }
 
-    /// Acknowledges one id of [`Record::Acked`]. `None` if there is no such cursor.
+    /// Acknowledges one message id of a [`Record::Acked`]. Returns `None` if there is no such
+    /// cursor.
     pub fn ack(&mut self, cursor: CursorId, id: &AckedId<'_>) -> Option<Outcome> {
         let acks = &mut self.cursors.get_mut(&cursor)?.acks;
         Some(if id.ack_set.is_empty() {
@@ -262,7 +268,8 @@ impl TopicState {
         })
     }
 
-    /// [`AckState::ack_run`]. False if there is no such cursor.
+    /// Acknowledges a range of entries on a cursor; see [`AckState::ack_run`]. Returns false if
+    /// there is no such cursor.
     pub fn ack_run(&mut self, cursor: CursorId, first: Position, last: Position) -> bool {
         let cursor = self.cursors.get_mut(&cursor);
         cursor.is_some_and(|cursor| cursor.acks.ack_run(&self.ledgers, first, last))
@@ -283,8 +290,9 @@ impl TopicState {
         )
     }
 
-    /// Sets a cursor ([`Record::CursorReset`]); `ack_set_of_next` is about the first entry after `to`. As for
-    /// [`Self::create_cursor`], `to` is moved back if it is ahead. False if there is no such cursor.
+    /// Resets a cursor ([`Record::CursorReset`]). `ack_set_of_next` applies to the first entry
+    /// after `to`. As in [`Self::create_cursor`], `to` is clamped to the last entry. Returns false
+    /// if there is no such cursor.
     pub fn reset_cursor(
         &mut self,
         cursor: CursorId,
@@ -329,13 +337,13 @@ impl TopicState {
         self.transactions.get_or_insert_default().apply(change);
     }
 
-    /// The range of aborted entries that has this one, if there is one.
+    /// Returns the range of entries of aborted transactions that contains `at`, if any.
     #[inline]
     pub fn aborted(&self, at: Position) -> Option<RangeInclusive<Position>> {
         self.transactions.as_ref()?.participant.aborted(at)
     }
 
-    /// Sets a named value ([`Record::TopicProperty`]); an empty one removes it.
+    /// Sets a topic property ([`Record::TopicProperty`]). An empty value removes the property.
     pub fn set_property(&mut self, key: &str, value: &[u8]) {
         if value.is_empty() {
             self.properties.remove(key);
@@ -347,7 +355,9 @@ impl TopicState {
         }
     }
 
-    /// The mark-delete position of the slowest cursor, which holds ledgers back; [`Position::LATEST`] without cursors.
+    /// Returns the mark-delete position of the slowest cursor, which limits trimming, or
+    /// [`Position::LATEST`] if nothing does. A position with unsettled replicated acknowledgments
+    /// counts as a cursor.
     pub fn slowest(&self) -> Position {
         self.cursors
             .values()
@@ -357,11 +367,12 @@ impl TopicState {
             .unwrap_or(Position::LATEST)
     }
 
-    /// Applies a record of this topic; `seq` and `offset` are its location in the log. The records that create and
-    /// delete the topic belong to [`ShardState::apply`] and change nothing here.
+    /// Applies a record to this topic. `seq` and `offset` are the record's location in the log.
+    /// Records that create or delete the topic are handled by [`ShardState::apply`] and are ignored
+    /// here.
     ///
     /// # Errors
-    /// [`Damage`] if the record does not fit; nothing changes then.
+    /// Returns [`Damage`] and changes nothing if the record is inconsistent with the state.
     pub fn apply(&mut self, record: &Record<'_>, seq: u64, offset: u32) -> Result<(), Damage> {
         let data = record.payload();
         let len = u32::try_from(data.len()).unwrap_or(u32::MAX);
@@ -418,7 +429,8 @@ impl TopicState {
                 ..
             } => {
                 self.known(*cursor)?;
-                // A position before the mark-delete position changed nothing live either.
+                // Ignore the error for a position before the mark-delete position. The original
+                // acknowledgment had no effect either.
                 let _ = self.ack_cumulative(*cursor, *to, ack_set);
             }
             Record::CursorReset {
@@ -451,7 +463,8 @@ impl TopicState {
         self.known(cursor)
     }
 
-    /// A number that was assigned may be deleted by now; a number that was never assigned is damage.
+    /// Checks that the cursor id has been assigned. The cursor may have been deleted since, but an
+    /// id that was never assigned indicates damage.
     fn known(&self, cursor: CursorId) -> Result<(), Damage> {
         if cursor < self.next_cursor {
             return Ok(());
@@ -464,25 +477,27 @@ impl TopicState {
     }
 }
 
-/// The topics of one shard.
+/// The persistent state of one shard: its topics, tables and catalogs.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct ShardState {
-    /// The topics that are neither packed nor stored. One that is not here may exist: ask [`Self::has_topic`].
+    /// The unpacked topics. A topic that is not in this map may still exist as an idle topic; use
+    /// [`Self::has_topic`].
     pub topics: BTreeMap<TopicId, TopicState>,
-    /// The number the next topic gets.
+    /// The id that the next topic will get.
     pub next_topic: TopicId,
     /// The tables that hold the sorted entries, and the catalogs that hold the stored topics.
     pub tables: Tables,
-    /// The packed topics, and after [`Self::read_directories`] the stored ones.
+    /// The idle topics that are packed in memory and, after [`Self::read_directories`], those
+    /// stored in catalogs.
     pub idle: IdleTopics,
 }
 
 impl ShardState {
-    /// Applies a record; `seq` and `offset` are its location in the log. A record of a deleted topic or cursor changes
-    /// nothing.
+    /// Applies a record. `seq` and `offset` are the record's location in the log. A record for a
+    /// deleted topic or cursor is ignored.
     ///
     /// # Errors
-    /// [`Damage`] if the record does not fit the state; nothing changes then.
+    /// Returns [`Damage`] and changes nothing if the record is inconsistent with the state.
     pub fn apply(&mut self, record: Record<'_>, seq: u64, offset: u32) -> Result<(), Damage> {
         let topic = record.topic();
         let damage = Damage::Topic {
@@ -530,7 +545,7 @@ impl ShardState {
     }
 }
 
-/// Ids of whole entries as [`Record::Acked`] takes them.
+/// Builds the id list of a [`Record::Acked`] that acknowledges the whole entries at `positions`.
 pub fn whole_ids(positions: impl IntoIterator<Item = Position>) -> List<'static, AckedId<'static>> {
     List::Owned(positions.into_iter().map(AckedId::whole).collect())
 }

@@ -1,20 +1,22 @@
-//! What is known of an idle topic without its state: enough for metrics, and to tell whether a policy has work for it.
+//! The summary of an idle topic, which is available without loading its state. It is enough for
+//! metrics, and for deciding whether a policy needs to act on the topic.
 
 use crate::{AckState, CursorRole, CursorState, LedgerInfo, Ledgers, Position, TopicState};
 
-/// The cursor that keeps a topic's entries until they are compacted.
+/// The name of the cursor that retains a topic's entries until they are compacted.
 pub const COMPACTION_CURSOR: &str = "__compaction";
-/// Individually acknowledged ranges whose sizes are added up. With more, their entries count with the average size.
+/// Maximum number of individually acknowledged ranges whose exact sizes are summed. With more
+/// ranges, the average entry size is used instead.
 const RANGES_MAX: usize = 1024;
 
-/// The ranges that [`backlog_size`] visits.
+/// Returns the number of acknowledged ranges that [`backlog_size`] iterates over.
 pub(crate) fn summed_ranges(acks: &AckState) -> usize {
     Some(acks.ranges().len())
         .filter(|count| *count <= RANGES_MAX)
         .unwrap_or(0)
 }
 
-/// Bytes of the entries up to `confirmed` that are not acknowledged.
+/// Returns the size in bytes of the unacknowledged entries up to `confirmed`.
 pub fn backlog_size(acks: &AckState, ledgers: &Ledgers, confirmed: Position) -> u64 {
     let from = acks.mark_delete();
     let total = ledgers.bytes_between(from, confirmed);
@@ -28,61 +30,68 @@ pub fn backlog_size(acks: &AckState, ledgers: &Ledgers, confirmed: Position) -> 
     (u128::from(total) * u128::from(acks.backlog(ledgers, confirmed)) / u128::from(all)) as u64
 }
 
-/// A function of a [`TopicState`] alone, so no change of a policy outdates it. Times are milliseconds since 1970.
+/// Statistics of an idle topic, for metrics and policy checks. They depend only on the
+/// [`TopicState`], so a policy change never invalidates them. Times are in milliseconds since the
+/// Unix epoch.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct Summary {
-    /// Durable cursors, with that of compaction and without those of replicators.
+    /// Number of durable cursors, including the compaction cursor and excluding replicators.
     pub cursors: u64,
-    /// Ledgers. All but the newest are closed.
+    /// Number of ledgers. All but the newest are closed.
     pub ledgers: u64,
-    /// Bytes of all entries.
+    /// Total size of all entries, in bytes.
     pub bytes: u64,
-    /// Unacknowledged entries, added up over the cursors and the replicators.
+    /// Number of unacknowledged entries, summed over all cursors including replicators.
     pub backlog: u64,
-    /// Bytes of the largest backlog.
+    /// Size of the largest backlog, in bytes.
     pub backlog_bytes: u64,
-    /// Bytes of the ledgers from the one in which the backlog of the slowest subscription begins.
+    /// Total size in bytes of the ledgers from the one in which the slowest subscription's backlog
+    /// begins.
     pub held_bytes: u64,
-    /// When that ledger was opened.
+    /// The opening time of the ledger in which the slowest subscription's backlog begins.
     pub held_since_ms: u64,
-    /// Bytes of the backlog of compaction.
+    /// Size of the compaction cursor's backlog, in bytes.
     pub uncompacted_bytes: u64,
-    /// Entries of the newest ledger.
+    /// Number of entries in the newest ledger.
     pub newest_entries: u64,
-    /// Their bytes.
+    /// Size of the newest ledger, in bytes.
     pub newest_bytes: u64,
     /// When the newest ledger was opened.
     pub newest_opened_ms: u64,
-    /// Bytes of the oldest closed ledger.
+    /// Size of the oldest closed ledger, in bytes.
     pub oldest_bytes: u64,
-    /// When that was closed.
+    /// The closing time of the oldest closed ledger.
     pub oldest_closed_ms: u64,
-    /// The last sort with entries of the newest closed ledger.
+    /// The number of the last sort job that moved entries of the newest closed ledger into a table.
     pub closed_sort: u64,
-    /// The last block with an unsorted entry of that ledger; 0 if all are sorted.
+    /// The last block with an unsorted entry of the newest closed ledger, or 0 if all its entries
+    /// are sorted.
     pub closed_block: u64,
-    /// A subscription other than that of compaction has a backlog.
+    /// Whether any subscription other than compaction has a backlog.
     pub is_held: bool,
-    /// Every cursor has passed the oldest closed ledger.
+    /// Whether every cursor has passed the oldest closed ledger.
     pub is_oldest_passed: bool,
-    /// It takes no more entries.
+    /// Whether the topic is terminated.
     pub is_terminated: bool,
-    /// It has the cursor of compaction.
+    /// Whether the topic has a compaction cursor.
     pub is_compacted: bool,
-    /// Deduplication remembers producers.
+    /// Whether deduplication tracks any producer that can expire.
     pub has_sequences: bool,
-    /// [`Ledgers::ever_had_entries`].
+    /// Whether the topic has ever had an entry; see [`Ledgers::ever_had_entries`].
     pub ever_had_entries: bool,
-    /// A replicator has a backlog, or acknowledgments are on their way between clusters.
+    /// Whether a replicator has a backlog, or acknowledgments are still being replicated between
+    /// clusters.
     pub is_behind: bool,
 }
 
 impl Summary {
-    /// Whether a topic can be left alone: it is no compacted view and no coordinator, and has no open transaction.
+    /// Returns whether a topic may be unloaded: it is neither a compacted view nor a transaction
+    /// coordinator, and has no open transaction.
     pub fn may_idle(state: &TopicState) -> bool {
         let TopicState {
             transactions,
-            // Nothing has to watch these: the summary tells a policy when they need work.
+            // These fields never require the topic to stay loaded, because the summary shows when a
+            // policy must act on them.
             id: _,
             name: _,
             created_ms: _,
@@ -100,7 +109,7 @@ impl Summary {
                 .is_none_or(|it| it.coordinator.last() == 0 && it.participant.open().is_empty())
     }
 
-    /// The summary of a state.
+    /// Computes the summary of a topic's state.
     pub fn of(state: &TopicState) -> Self {
         let TopicState {
             ledgers,
@@ -108,7 +117,7 @@ impl Summary {
             terminated,
             sequences,
             properties,
-            // No policy or metric of an idle topic depends on these.
+            // No policy or metric of an idle topic depends on the remaining fields.
             id: _,
             name: _,
             created_ms: _,
@@ -154,7 +163,8 @@ impl Summary {
         this
     }
 
-    /// Counts a cursor. Returns its mark-delete position, if TTL and quotas apply to its backlog.
+    /// Adds a cursor to the summary. Returns its mark-delete position if TTL and backlog quotas
+    /// apply to its backlog.
     fn add_cursor(&mut self, cursor: &CursorState, ledgers: &Ledgers) -> Option<Position> {
         let CursorState {
             acks,
@@ -177,7 +187,7 @@ impl Summary {
         Some(acks.mark_delete())
     }
 
-    /// The fields in their stored order.
+    /// Returns the flags and the numeric fields, each in encoding order.
     #[inline]
     fn fields(&mut self) -> ([&mut bool; 7], [&mut u64; 15]) {
         let Self {
@@ -233,7 +243,7 @@ impl Summary {
         (flags, numbers)
     }
 
-    /// Appends it: a byte of flags, then the numbers as varints.
+    /// Encodes the summary into `out`: one byte of flags, followed by the numbers as varints.
     pub fn put(mut self, out: &mut Vec<u8>) {
         let (flags, numbers) = self.fields();
         out.push((flags.into_iter()).rfold(0, |bits, flag| bits << 1 | u8::from(*flag)));
@@ -246,7 +256,7 @@ impl Summary {
         }
     }
 
-    /// Reads one off the front of untrusted bytes.
+    /// Decodes a summary from the front of untrusted bytes.
     pub fn take(bytes: &mut &[u8]) -> Option<Self> {
         let mut this = Summary::default();
         let (flags, numbers) = this.fields();

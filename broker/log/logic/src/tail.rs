@@ -1,47 +1,51 @@
-//! The torn-tail rule: where an unsealed stream ends.
+//! The torn-tail rule, which determines where a log ends after an unclean shutdown.
 //!
-//! Several writes can be in flight when power fails or the process dies, so whole blocks may follow an incomplete one.
-//! The headers distinguish a torn tail from damage: each carries the prefix that was synced when it was submitted. A
-//! bad block that a later header calls synced was committed, so it is damaged. Otherwise the block counts as
-//! uncommitted, like all blocks after it, and the stream ends at the last intact record.
+//! Several writes can be in flight when power fails or the process dies, so intact blocks may
+//! follow an incomplete one. The headers distinguish a torn tail from damage: each records the last
+//! block that was synced when it was submitted. A bad block that a later header declares synced had
+//! been committed, so it is damaged. Otherwise that block and all later blocks count as
+//! uncommitted, and the log ends at the last intact record.
 
-/// A readable block header in the stream.
+/// A block with a readable header, found while scanning the end of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Seen {
     /// Number of the block.
     pub seq: u64,
-    /// The synced prefix that the header states.
+    /// The last block that was synced when this block was written, according to its header.
     pub synced: u64,
-    /// Bytes of intact records.
+    /// Total size of the block's intact records, in bytes.
     pub payload_len: u32,
     /// Whether the block is intact.
     pub whole: bool,
 }
 
-/// How a stream ends.
+/// The way in which a log ends, according to the torn-tail rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[allow(missing_docs)] // Each variant describes its fields.
 pub enum End {
-    /// All blocks seen are whole and contiguous up to `last`.
+    /// All scanned blocks are intact and contiguous up to `last`.
     Whole {
         /// Number of the last block.
         last: u64,
     },
-    /// The stream ends with `last`, of which `payload_len` bytes are kept; `None`: all of it. The first bad block is
-    /// `bad`: `last` itself, or the one that is missing after it.
+    /// The log has a torn tail and ends with block `last`, of which `payload_len` bytes are kept
+    /// (`None` keeps all). `bad` is the first bad block: `last` itself, or the missing block after
+    /// it.
     Torn {
         last: u64,
         payload_len: Option<u32>,
         bad: u64,
     },
-    /// Block `seq` was synced and is not whole.
+    /// Block `seq` had been synced but is damaged or missing.
     Corrupt { seq: u64 },
 }
 
-/// Applies the rule to a stream whose first block must be `expected`.
+/// Applies the torn-tail rule to the scanned blocks `seen`, the first of which must have number
+/// `expected`.
 ///
-/// `proven` is a synced prefix known from elsewhere. `holes` are ranges of dropped blocks (first, last), ascending;
-/// only synced blocks are dropped. `seen` is in file order; numbers that were passed already are leftovers and ignored.
+/// `proven` is the last block known from other sources to be synced. `holes` are ascending,
+/// inclusive ranges of dropped blocks; only synced blocks are ever dropped. `seen` is in file
+/// order, and blocks whose numbers were already passed are stale and ignored.
 pub fn end(expected: u64, proven: u64, holes: &[(u64, u64)], seen: &[Seen]) -> End {
     let step = |next: u64| {
         holes.iter().fold(next, |n, (first, last)| {
@@ -143,7 +147,7 @@ mod tests {
             End::Corrupt { seq: 2 }
         );
         assert_eq!(end(1, 0, &[], &[seen(2, 1)]), End::Corrupt { seq: 1 });
-        // Even a later block that is itself torn says so.
+        // The header of a later block proves the damage even if that block is itself torn.
         assert_eq!(
             end(1, 0, &[], &[bad(1, 0, 7), bad(2, 1, 0)]),
             End::Corrupt { seq: 1 }

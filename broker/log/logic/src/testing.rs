@@ -1,4 +1,4 @@
-//! For tests: random changes made live, through a shard, as the engine makes them.
+//! Test support: applies random changes through a shard, in the same way as the engine.
 
 use std::collections::BTreeMap;
 
@@ -22,19 +22,20 @@ pub(super) fn positions(ledgers: &Ledgers) -> Vec<Position> {
         .collect()
 }
 
-/// One of `items`, if there is any.
+/// Picks the item that `index` selects, or returns `None` if `items` is empty.
 pub(super) fn pick<T: Copy>(index: &Index, items: &[T]) -> Option<T> {
     (!items.is_empty()).then(|| *index.get(items))
 }
 
-/// One change of a shard. Indexes choose among what exists at that moment.
+/// One randomly generated change to a shard. Each `Index` selects among the topics, cursors or
+/// entries that exist at that moment.
 #[derive(Clone, Debug)]
 pub(super) enum ShardOp {
     CreateTopic,
     DeleteTopic(Index),
     Roll(Index),
     Publish(Index, u16),
-    /// An entry of a producer with deduplication.
+    /// Publishes an entry from a producer with deduplication.
     Sequenced(Index, u8, u16),
     Forget(Index, Index),
     CreateCursor(Index, Index),
@@ -80,13 +81,13 @@ pub(super) fn shard_ops(max: usize) -> impl Strategy<Value = Vec<ShardOp>> {
     vec(op, 0..max)
 }
 
-/// The outcome of a sequence of changes.
+/// The shard, state and written data that result from a sequence of changes.
 pub(super) struct Run {
     pub(super) shard: ShardLog,
     pub(super) state: ShardState,
     /// Every block, by number.
     pub(super) blocks: BTreeMap<u64, Block>,
-    /// Covered block and bytes.
+    /// Each checkpoint's last covered block and encoded bytes.
     pub(super) checkpoints: Vec<(u64, Vec<u8>)>,
     /// Every entry ever appended.
     pub(super) entries: BTreeMap<(TopicId, Position), Vec<u8>>,
@@ -108,7 +109,7 @@ pub(super) const CONFIG: ShardConfig = ShardConfig {
     beat_ms: 0,
 };
 
-/// Makes the changes. At the end everything is committed.
+/// Applies `ops` to a new shard, and commits all blocks at the end.
 pub(super) fn run(ops: &[ShardOp]) -> Run {
     let mut run = Run::new(ShardState::default(), 9, 1);
     for (n, op) in ops.iter().enumerate() {
@@ -123,7 +124,7 @@ pub(super) fn run(ops: &[ShardOp]) -> Run {
 }
 
 impl Run {
-    /// A shard that continues from `state`.
+    /// Creates a shard that continues from `state`.
     pub(super) fn new(state: ShardState, epoch: u64, next_seq: u64) -> Self {
         let mut shard = ShardLog::new(3, epoch, next_seq, CONFIG);
         let floor = i64::try_from(epoch).unwrap() << 24;
@@ -407,7 +408,7 @@ fn topic_step(
             acks.set_redeliveries(&state.ledgers, at, *count);
         }
         ShardOp::Trim(_, at) => {
-            // Mostly what no cursor needs, sometimes more than that.
+            // Usually trim only what no cursor needs, but sometimes trim beyond the slowest cursor.
             let slowest = if n.is_multiple_of(4) {
                 entry(at).unwrap_or(Position::EARLIEST)
             } else {

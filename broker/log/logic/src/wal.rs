@@ -1,7 +1,9 @@
-//! The write-ahead log of one shard: numbered blocks, group-committed, in a stream `(epoch, shard)`.
+//! The write-ahead log of one shard: a stream of numbered, group-committed blocks, identified by
+//! `(epoch, shard)`.
 //!
-//! A [`Wal`] belongs to one core at a time and never blocks it. Disk threads do the work, [`Wal::poll`] returns the
-//! outcomes, and the [`Wake`] given at opening is called after each outcome.
+//! A [`Wal`] belongs to one core at a time and never blocks it. Disk threads do the work,
+//! [`Wal::poll`] returns the results, and the [`Wake`] callback given at opening is called after
+//! each result.
 
 use std::os::fd::AsFd;
 use std::path::PathBuf;
@@ -13,26 +15,28 @@ use super::REMEDY;
 use super::block::Block;
 use super::sorted::{Done, FileId, Table, Work};
 
-/// Called, from any thread, when [`Wal::poll`] has a new event or [`Wal::synced`] has risen. Must be cheap and must not
-/// block.
+/// Callback that wakes the log's core when [`Wal::poll`] has a new event or [`Wal::synced`] has
+/// advanced. It may be called from any thread, must be cheap and must not block.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
-/// Everything that can go wrong with a log. The set is closed: every implementation maps its failures onto it.
+/// An error of a write-ahead log. Every implementation maps its failures onto these variants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
-    /// The stream is sealed or another owner has taken it; nothing is committed through this handle any more.
+    /// The log is sealed or another owner has taken it over. Nothing more is committed through this
+    /// handle.
     #[error("the log is sealed: a newer epoch owns this shard")]
     Fenced,
-    /// The outcome of the last operations is unknown (an IO error). The shard stops until the broker is restarted.
+    /// An IO error left the outcome of recent operations unknown. The shard stops until the broker
+    /// is restarted.
     #[error("the log is not available: {0}")]
     Unavailable(String),
-    /// A bounded queue is full; try again after the next events.
+    /// A bounded queue is full. Retry after the next events.
     #[error("the log has too much work in flight")]
     Backpressure,
     /// A block of that number was already submitted.
     #[error("the log already has a block of that number")]
     Exists,
-    /// No such block, segment or checkpoint (yet), or a number was left out.
+    /// The block, segment or checkpoint does not exist (yet), or a block number was skipped.
     #[error("the log has no such block")]
     Absent,
     /// The block was deleted.
@@ -43,28 +47,29 @@ pub enum WalError {
     Corrupt {
         /// The damaged file.
         file: PathBuf,
-        /// Where in the file, in bytes.
+        /// Byte offset of the damage in the file.
         offset: u64,
-        /// Number of the block that should be there; 0 if the damage is in none.
+        /// The number of the block expected there, or 0 if the damage is not in a block.
         seq: u64,
-        /// What is wrong.
+        /// A description of the damage.
         what: String,
     },
-    /// The block can never be taken.
+    /// The block exceeds the log's maximum block size, so retrying cannot succeed.
     #[error(
         "a block of {bytes} bytes is larger than the log takes ({max} bytes): raise the segment size or lower the message size"
     )]
     TooLarge {
-        /// Size of the block, padding included.
+        /// Size of the block including padding, in bytes.
         bytes: usize,
-        /// The most this log takes.
+        /// The maximum block size of this log, in bytes.
         max: usize,
     },
-    /// The device is full. Submitted blocks are kept, and written when there is room.
+    /// The device is full. Submitted blocks are kept, and are written once there is space.
     #[error("the disk is full: {0}. Free some space: the log goes on by itself")]
     Full(String),
-    /// The system is out of open files or memory, or has interrupted a call; the disk is intact. As with
-    /// [`WalError::Full`], submitted blocks are kept and written later. The text says what to do.
+    /// The system is out of file descriptors or memory, or interrupted a call; the disk is intact.
+    /// As with [`WalError::Full`], submitted blocks are kept and written later. The message
+    /// includes advice for the operator.
     #[error("the broker is short of a resource of the system: {0}")]
     Exhausted(String),
     /// An offloaded file cannot be read from the bucket at present.
@@ -77,7 +82,7 @@ pub enum WalError {
 
 fn place(offset: u64, seq: u64) -> String {
     match (offset, seq) {
-        // The damage is of the file as a whole.
+        // The damage affects the file as a whole, so there is no location to report.
         (0, 0) => String::new(),
         (_, 0) => format!(" at byte {offset}"),
         _ => format!(" at byte {offset} (block {seq})"),
@@ -85,121 +90,134 @@ fn place(offset: u64, seq: u64) -> String {
 }
 
 impl WalError {
-    /// Whether the log resumes by itself: it keeps the submitted blocks and tries again every second.
+    /// Returns whether the error is transient: the log keeps the submitted blocks and automatically
+    /// retries every second.
     pub fn heals(&self) -> bool {
         matches!(self, Self::Full(_) | Self::Exhausted(_))
     }
 }
 
-/// How much room the log has, see [`Wal::space`].
+/// The disk space available to the log; see [`Wal::space`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Space {
-    /// There is room for the next segment.
+    /// There is enough disk space for the next segment.
     #[default]
     Ok,
-    /// The disk has no room for another whole segment. The log continues in the current one and then in short ones: the
-    /// engine refuses publishes, and keeps that room for acks, trims and copies, which are what frees segments.
+    /// Another full-size segment does not fit on the disk. The log continues in the current segment
+    /// and then in short ones. The engine rejects publishes, keeping the remaining space for the
+    /// acks, trims and copies that free segments.
     Low,
-    /// Like `Low`, and not even the copy of most of a segment would fit.
+    /// Like `Low`, and there is not even enough space to copy most of a segment.
     Scarce,
-    /// Submitted blocks wait for room.
+    /// The disk is full, and submitted blocks are waiting for space.
     Full,
 }
 
 impl Space {
-    /// Whether the log still takes blocks, but only those that lead to more room should be written.
+    /// Returns whether disk space is low: the log still accepts blocks, but only those that help to
+    /// free space should be written.
     #[inline]
     pub fn is_short(self) -> bool {
         matches!(self, Self::Low | Self::Scarce)
     }
 }
 
-/// An outcome, in the order it became known.
+/// An event from the write-ahead log. Events are delivered in the order in which they became known.
 #[derive(Debug, Clone)]
 pub enum WalEvent {
-    /// All blocks up to and including this number are committed. Rises strictly.
+    /// All blocks up to and including `upto` are committed. The number increases strictly from
+    /// event to event.
     Committed {
-        /// The last of them.
+        /// The number of the last committed block.
         upto: u64,
     },
-    /// Answer to [`Wal::read`].
+    /// The result of a [`Wal::read`].
     Read {
-        /// As given to `read`.
+        /// The token that was passed to `read`.
         token: u64,
         /// Number of the block.
         seq: u64,
-        /// The verified block, or [what is left](Block::salvaged) of a damaged one, or why there is none.
+        /// The verified block, the [intact entries](Block::salvaged) of a damaged block, or the
+        /// read error.
         result: Result<Block, WalError>,
     },
-    /// Answer to [`Wal::put_checkpoint`].
+    /// The result of a [`Wal::put_checkpoint`].
     Checkpoint {
-        /// As given to `put_checkpoint`.
+        /// The token that was passed to `put_checkpoint`.
         token: u64,
-        /// Whether the checkpoint is synced.
+        /// `Ok` if the checkpoint is stored and synced.
         result: Result<(), WalError>,
     },
-    /// Writing stopped. If the error [heals](WalError::heals), blocks are kept and written when it has. Anything else
-    /// is final: nothing more is committed.
+    /// Writing has stopped. If the error is [transient](WalError::heals), the blocks are kept and
+    /// written once it clears. Any other error is permanent, and nothing more is committed.
     Failed {
-        /// The cause.
+        /// The error that stopped the writes.
         error: WalError,
     },
-    /// The room changed, see [`Wal::space`].
+    /// The available disk space has changed; see [`Wal::space`].
     Space(Space),
-    /// Answer to [`Wal::begin`].
+    /// The result of background work started with [`Wal::begin`].
     Done(Box<Done>),
-    /// Only a log that offloads files reports this, soon after it is opened and then when it changes.
+    /// The offload state. Only a log that offloads files reports it: soon after opening, and then
+    /// on every change.
     Offload(OffloadState),
-    /// So many segments follow the last checkpoint that the next recovery would be slow.
+    /// A checkpoint should be written, because so many segments follow the last one that recovery
+    /// would be slow.
     CheckpointDue,
 }
 
-/// What a log that offloads files needs of its shard, and how far it has come.
+/// The requests that an offloading log makes of its shard, and the progress of offloading.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OffloadState {
-    /// The blocks up to this one are to be sorted now, so that their segments can leave the disk; 0: none.
+    /// The shard should now sort all blocks up to this number, so that their segments can be
+    /// offloaded. 0 means none.
     pub sort_through: u64,
-    /// Publishes are to wait: the disk is nearly full, and files are leaving it.
+    /// Whether publishes must wait, because the disk is nearly full and files are being offloaded.
     pub holds: bool,
-    /// The disk is nearly full and the bucket works, so what a sort writes leaves the disk soon.
+    /// Whether the disk is nearly full and the bucket is working, so that a sort's output will be
+    /// offloaded soon.
     pub makes_room: bool,
-    /// The ledgers up to here have left the disk, but for their entries in the open segment.
+    /// The ledgers up to this mark have been offloaded, except for their entries in the active
+    /// segment.
     pub gone_through: Option<LedgerMark>,
 }
 
-/// Stands for the closed ledgers that are within both bounds. Their copied entries are in the files of tables up to that
-/// sort, and the others in segments that were opened by that time.
+/// An upper bound on closed ledgers, by sort number and closing time. For ledgers within both
+/// bounds, the copied entries are in tables up to that sort, and the other entries are in segments
+/// opened by that time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LedgerMark {
-    /// The last sort with entries of a ledger.
+    /// The number of the last sort job that moved entries of the ledger.
     pub sort: u64,
-    /// When it was closed, milliseconds since 1970.
+    /// The ledger's closing time, in milliseconds since the Unix epoch.
     pub closed_ms: u64,
 }
 
-/// What may leave the disk, and what should.
+/// Tells the log which of its files may be offloaded, and which the offload policies want
+/// offloaded.
 #[derive(Debug, Clone, Default)]
 pub struct Offloadable {
-    /// The segments up to this id are read only through tables, as of records that are committed.
+    /// The segments up to this id are read only through tables, according to committed records.
     pub sorted_through: u64,
     /// The shard's tables, oldest first.
     pub tables: Vec<Arc<Table>>,
-    /// The ledgers up to here should leave.
+    /// The ledgers up to this mark should be offloaded.
     pub wanted: Option<LedgerMark>,
 }
 
-/// A part of the log that is deleted as a whole.
+/// A log segment: a range of blocks that is deleted as a whole.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Segment {
-    /// Identity within the shard; rises.
+    /// The segment's id. Ids increase within a shard.
     pub id: u64,
-    /// Number of its first block.
+    /// The number of the segment's first block.
     pub first_seq: u64,
-    /// Number of its last block; `first_seq - 1` when it has none yet.
+    /// The number of the segment's last block, or `first_seq - 1` if it has no block yet.
     pub last_seq: u64,
-    /// Bytes of its blocks; for segments of earlier epochs the capacity of the file.
+    /// Total size of the segment's blocks in bytes. For a segment of an earlier epoch, this is the
+    /// file's capacity.
     pub bytes: u64,
-    /// Whether blocks are still added. Such a segment cannot be dropped.
+    /// Whether blocks are still being appended. An open segment cannot be dropped.
     pub open: bool,
 }
 
@@ -208,102 +226,113 @@ pub struct Segment {
 pub struct Checkpoint {
     /// All blocks up to this number are reflected in `data`.
     pub upto: u64,
-    /// Opaque to the log.
+    /// The encoded shard state, which is opaque to the log.
     pub data: Bytes,
 }
 
-/// The log of one shard in one epoch.
+/// The write-ahead log of one shard in one epoch.
 ///
-/// Bounds: uncommitted blocks by a byte budget, reads by a queue length, one checkpoint at a time; each returns
-/// [`WalError::Backpressure`] at its bound. Events are bounded by these.
+/// Uncommitted blocks are limited by a byte budget, reads by a queue length, and checkpoints to one
+/// at a time. Each operation returns [`WalError::Backpressure`] at its limit. These limits also
+/// bound the number of events.
 pub trait Wal {
-    /// The epoch this stream is written in.
+    /// Returns the epoch in which the log is being written.
     fn epoch(&self) -> u64;
 
-    /// The shard.
+    /// Returns the number of the log's shard.
     fn shard(&self) -> u32;
 
     /// The number the next block must have.
     fn next_seq(&self) -> u64;
 
-    /// The committed prefix: every block up to this number is on disk (as far as the sync mode promises). Never
-    /// decreases.
+    /// Returns the last committed block. Every block up to it is as durable as the sync mode
+    /// guarantees. The value never decreases.
     fn committed(&self) -> u64;
 
-    /// The prefix that survives loss of power: what the next block's header has to state as `synced`. The same as
-    /// [`Wal::committed`] when every write is synced, and lags it otherwise.
+    /// Returns the last block that survives a power loss, which the next block's header must
+    /// declare as `synced`. Equals [`Wal::committed`] if every write is synced, and lags behind it
+    /// otherwise.
     fn synced(&self) -> u64;
 
-    /// Bytes of blocks that could be submitted now without `Backpressure`.
+    /// Returns the total size in bytes of the blocks that could be submitted now without
+    /// `Backpressure`.
     fn room(&self) -> usize;
 
-    /// The largest block, padding included, that the log takes, in bytes.
+    /// Returns the maximum size of a block including padding, in bytes.
     fn block_len_max(&self) -> usize;
 
-    /// Submits the block numbered [`Wal::next_seq`]. `Exists` or `Absent` for another number, `Fenced` for another
-    /// epoch or shard, `Backpressure` when the byte budget is used, `TooLarge` above [`Wal::block_len_max`].
+    /// Submits the block numbered [`Wal::next_seq`]. Returns `Exists` or `Absent` for any other
+    /// number, `Fenced` for another epoch or shard, `Backpressure` if the byte budget is exhausted,
+    /// and `TooLarge` above [`Wal::block_len_max`].
     fn submit(&mut self, block: Block) -> Result<(), WalError>;
 
-    /// Appends the outcomes since the last call to `events`. Never blocks.
+    /// Appends the events since the last call to `events`. Never blocks.
     fn poll(&mut self, events: &mut Vec<WalEvent>);
 
-    /// Moves the writes that are left to the log's caller into `writes`. Each is to be carried out at once, in any
-    /// order, and its outcome passed to [`Wal::wrote`] or [`Wal::write_failed`].
+    /// Moves the writes that the log's caller must perform into `writes`. The caller must start
+    /// each immediately, in any order, and pass its result to [`Wal::wrote`] or
+    /// [`Wal::write_failed`].
     fn take_writes(&mut self, _writes: &mut Vec<FileWrite>) {}
 
-    /// Such a write has ended without an error. If it was not `whole`, the log writes the block itself.
+    /// Reports that a write from `take_writes` completed without an error. If it was not `whole`,
+    /// the log writes the block again itself.
     fn wrote(&mut self, _seq: u64, _whole: bool) {}
 
-    /// The kernel has failed such a write. The log repeats the write only if the error says nothing about the disk:
-    /// after a failed flush it is unknown which earlier writes are on disk, and a second attempt would succeed
-    /// regardless.
+    /// Reports that a write from `take_writes` failed. The log retries only if the error does not
+    /// indicate a disk failure: after a failed flush it is unknown which earlier writes are on
+    /// disk, and a retry would succeed regardless.
     fn write_failed(&mut self, _seq: u64, _error: &std::io::Error) {}
 
-    /// Requests one committed block; answered by [`WalEvent::Read`]. `Backpressure` when too many reads wait, `Absent`
-    /// above the committed prefix, `Trimmed` when deleted.
+    /// Requests a read of one committed block. The result arrives as [`WalEvent::Read`]. Returns
+    /// `Backpressure` if too many reads are pending, `Absent` if the block is not committed, and
+    /// `Trimmed` if it was deleted.
     fn read(&mut self, token: u64, seq: u64) -> Result<(), WalError>;
 
-    /// The room for new segments.
+    /// Returns the state of the disk space available for new segments.
     fn space(&self) -> Space;
 
-    /// The segments, oldest first, without dropped ones.
+    /// Returns the segments that have not been dropped, oldest first.
     fn segments(&self) -> Vec<Segment>;
 
-    /// Drops one closed segment wherever it lies. Its blocks are `Trimmed` from now on and recovery steps over them.
-    /// `Absent` for an unknown one, `Backpressure` for one that is still open or has blocks above [`Wal::synced`].
-    /// A crash soon after may bring the segment back; dropping it again is harmless.
+    /// Drops one closed segment, which need not be the oldest. Its blocks read as `Trimmed` from
+    /// now on, and recovery skips them. Returns `Absent` for an unknown segment, and `Backpressure`
+    /// for one that is still open or has blocks above [`Wal::synced`]. A crash soon afterwards may
+    /// bring the segment back; dropping it again is harmless.
     fn drop_segment(&mut self, id: u64) -> Result<(), WalError>;
 
-    /// Has work done in the background; answered by [`WalEvent::Done`]. The caller bounds how much is under way.
+    /// Starts background work, whose result arrives as [`WalEvent::Done`]. The caller limits how
+    /// much work is in flight.
     fn begin(&mut self, work: Work);
 
-    /// Deletes sorted files that no table needs, as of a checkpoint that is stored. A crash soon after may bring them
-    /// back, and the next start deletes them.
+    /// Deletes table files that are no longer needed according to a stored checkpoint. A crash soon
+    /// afterwards may bring them back, in which case the next start deletes them.
     fn drop_files(&mut self, files: Vec<FileId>);
 
     /// Tells a log that has reported [`WalEvent::Offload`] which files it can offload.
     fn offloadable(&mut self, _files: Offloadable) {}
 
-    /// Stores a checkpoint covering all blocks up to `upto`, which must be committed (`Absent` otherwise); answered by
-    /// [`WalEvent::Checkpoint`]. `Backpressure` while another one is being written.
+    /// Stores a checkpoint that covers all blocks up to `upto`. The result arrives as
+    /// [`WalEvent::Checkpoint`]. Returns `Absent` if those blocks are not committed, and
+    /// `Backpressure` while another checkpoint is being written.
     fn put_checkpoint(&mut self, token: u64, upto: u64, data: Bytes) -> Result<(), WalError>;
 
-    /// Closes the log cleanly: waits, for about a second at most, until all submitted blocks are written, adds an empty
-    /// block whose `synced` covers them, and seals the stream. A log without any block gets neither. Further calls
-    /// return `Closed`.
+    /// Closes the log cleanly: waits up to about a second for all submitted blocks to be written,
+    /// appends an empty block whose `synced` field covers them, and seals the log. A log without
+    /// any block gets neither the empty block nor a seal. Further calls return `Closed`.
     fn close(&mut self) -> Result<(), WalError>;
 }
 
-/// A block to be written in one call.
+/// A block write that the log's caller performs with a single system call.
 #[derive(Clone)]
 pub struct FileWrite {
     /// The block's number.
     pub seq: u64,
-    /// If commits are to be synced, its writes are when they complete.
+    /// The file to write to. If commits must be synced, it is opened so that each write is synced
+    /// on completion.
     pub file: Arc<dyn AsFd + Send + Sync>,
     /// The offset in the file, in bytes.
     pub offset: u64,
-    /// The data: aligned and whole pages, as direct IO requires.
+    /// The data to write, page-aligned and in whole pages as direct IO requires.
     pub bytes: Bytes,
 }
 
@@ -317,32 +346,33 @@ impl std::fmt::Debug for FileWrite {
     }
 }
 
-/// What was cut off at the end of a shard when it was opened.
+/// Describes the incomplete data that was truncated from the end of a log when it was opened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TornTail {
-    /// The file, or the shard's name for a log without files.
+    /// The truncated file, or the shard's name for a log without files.
     pub file: PathBuf,
-    /// Where the cut is, in bytes from the start of the file.
+    /// The byte offset in the file at which the log was truncated.
     pub offset: u64,
-    /// Number of the block the cut is in, or where a block is missing.
+    /// The number of the block that was truncated or is missing.
     pub seq: u64,
-    /// Bytes of blocks after the cut that were found and discarded. None of them was committed.
+    /// Total size in bytes of the discarded blocks after the truncation point. None of them was
+    /// committed.
     pub bytes: u64,
-    /// What was found at the cut.
+    /// A description of the damage at the truncation point.
     pub what: String,
 }
 
-/// What is on disk when a shard is opened: the newest checkpoint and all blocks.
+/// The data found when a log is opened: the newest checkpoint and all blocks.
 pub struct Recovery {
     /// Number of the oldest block that was not deleted.
     pub first_seq: u64,
-    /// Number of the last block; `first_seq - 1` when there is none.
+    /// The number of the last block, or `first_seq - 1` if there is none.
     pub last_seq: u64,
-    /// The newest intact checkpoint that does not state more than the log holds.
+    /// The newest intact checkpoint that is not ahead of the log.
     pub checkpoint: Option<Checkpoint>,
-    /// What was cut off, if anything.
+    /// The torn tail that was truncated, if any.
     pub torn: Option<TornTail>,
-    /// Where the blocks come from.
+    /// The reader that supplies the blocks.
     pub source: Box<dyn BlockSource>,
 }
 
@@ -356,16 +386,16 @@ impl std::fmt::Debug for Recovery {
     }
 }
 
-/// Where recovery takes blocks from.
+/// Supplies a log's blocks to recovery.
 pub trait BlockSource: Send {
     /// The first block whose number is at least `seq`; `None` at the end.
     fn next(&mut self, seq: u64) -> Option<Result<Block, WalError>>;
 }
 
 impl Recovery {
-    /// All blocks from number `from` on, in order; numbers of dropped segments are left out. An error is the last item:
-    /// committed data is damaged and the broker must not start on it. Waits for disk reads. Finish before dropping
-    /// segments.
+    /// Iterates in order over all blocks from number `from` on, skipping dropped segments. An error
+    /// is the last item, and means that committed data is damaged and the broker must not open the
+    /// shard. Blocks on disk reads. Finish iterating before dropping any segment.
     pub fn blocks(&mut self, from: u64) -> Blocks<'_> {
         Blocks {
             source: self.source.as_mut(),
@@ -375,7 +405,7 @@ impl Recovery {
     }
 }
 
-/// Iterator of [`Recovery::blocks`].
+/// The iterator returned by [`Recovery::blocks`].
 pub struct Blocks<'a> {
     source: &'a mut dyn BlockSource,
     next: u64,

@@ -1,9 +1,10 @@
-//! The CRC-32C of two pieces of bytes from that of each. The `crc32c` crate's own takes longer than a pass over 100 KiB.
+//! Combines the CRC-32C values of two byte strings into the CRC of their concatenation. The
+//! `crc32c` crate's own combine function is slower than checksumming 100 KiB.
 
-/// Bit 31 stands for x^0.
+/// The CRC-32C polynomial in reflected form: bit 31 represents x^0.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// The factors that append 1, 2, 4 ... zero bytes.
+/// The multipliers that extend a CRC by 1, 2, 4, ... zero bytes.
 #[allow(clippy::indexing_slicing)] // Checked while compiling.
 const ZEROS: [u32; 32] = {
     let (mut factors, mut bit) = ([1 << 23; 32], 1);
@@ -23,7 +24,8 @@ const fn multiply(mut a: u32, mut b: u32) -> u32 {
     product
 }
 
-/// The last bytes of a record, whose checksum is known.
+/// The length and already verified CRC-32C of a record's trailing bytes, which need not be
+/// checksummed again.
 #[derive(Copy, Clone, Debug, Default)]
 pub(crate) struct Verified {
     pub(crate) len: u32,
@@ -31,7 +33,8 @@ pub(crate) struct Verified {
 }
 
 impl Verified {
-    /// The checksum from `salt` on of `bytes`, which end with these.
+    /// Returns the CRC-32C of `bytes` seeded with `salt`. `bytes` must end with the trailing bytes
+    /// that `self` describes.
     #[inline]
     pub(super) fn checksum(self, salt: u32, bytes: &[u8]) -> u32 {
         match self.len {

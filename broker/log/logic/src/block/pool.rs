@@ -1,4 +1,4 @@
-//! Page-aligned memory for blocks, kept and used again.
+//! A pool of reusable page-aligned buffers for log blocks.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -8,12 +8,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use super::{PAGE, put_at};
 use vela_base::invariant::invariant;
 
-/// A page-aligned piece of memory.
+/// A page-aligned buffer, as required for direct IO.
 pub struct AlignedBuf {
     memory: Vec<u8>,
     start: usize,
     pub(super) capacity: usize,
-    /// It has been idle since the last [`BufferPool::free_unused`].
+    /// Whether the buffer has been idle since the last call to [`BufferPool::free_unused`].
     is_unused: bool,
 }
 
@@ -31,7 +31,7 @@ impl AlignedBuf {
         }
     }
 
-    /// Bytes of memory that the buffer takes, including the cost of alignment.
+    /// Returns the buffer's memory use in bytes, including the alignment overhead.
     pub(super) fn footprint(&self) -> usize {
         self.memory.len()
     }
@@ -56,23 +56,24 @@ impl AlignedBuf {
     }
 }
 
-/// The size of a buffer for `len` bytes: one of eight per power of two, in whole pages, so that little is wasted and an
-/// idle buffer fits the next block.
+/// Rounds `len` up to a buffer size class. There are eight classes per power of two, in whole
+/// pages, so that little memory is wasted and idle buffers can be reused.
 pub(super) fn size_class(len: usize) -> usize {
     let len = len.max(PAGE);
     len.next_multiple_of((len.next_power_of_two() / 16).max(PAGE))
 }
 
-/// The salt of the block with this number.
+/// Derives the checksum seed (salt) of block `seq` from the epoch and its nonce.
 pub fn salt_of(epoch: u64, nonce: u64, seq: u64) -> u32 {
     let words = [epoch, nonce, seq].map(u64::to_le_bytes);
     crc32c::crc32c(words.as_flattened())
 }
 
-/// The source of memory and salts for the blocks of one shard in one epoch.
+/// Provides buffers and checksum salts for the blocks of one shard in one epoch.
 ///
-/// The memory of finished blocks is kept for the next ones: returning pages to the kernel and taking fresh ones for
-/// every block costs more than half of a shard's throughput. Buffers come in a few sizes ([`size_class`]).
+/// The buffers of finished blocks are reused, because returning pages to the kernel and taking
+/// fresh ones for every block costs more than half of a shard's throughput. Buffers come in a few
+/// sizes ([`size_class`]).
 #[derive(Clone)]
 pub struct BufferPool {
     inner: Arc<PoolInner>,
@@ -85,11 +86,11 @@ struct PoolInner {
     idle: Arc<IdleBuffers>,
 }
 
-/// Buffers that no block uses. The pools of a core share them.
+/// The free list of block buffers, shared by all pools of a core.
 struct IdleBuffers {
-    /// Buffers beyond this many bytes are freed.
+    /// Maximum total size of the idle buffers, in bytes. Any excess is freed.
     bytes_max: usize,
-    /// Changed only under the lock.
+    /// Total size of the idle buffers, in bytes. Modified only while `buffers` is locked.
     bytes: AtomicUsize,
     buffers: Mutex<VecDeque<AlignedBuf>>,
 }
@@ -103,13 +104,15 @@ impl fmt::Debug for BufferPool {
 }
 
 impl BufferPool {
-    /// A pool for one shard in one epoch. It also numbers the salts of the shard's blocks, so each shard needs its own.
+    /// Creates a pool for one shard in one epoch. Each shard needs its own pool, because the pool
+    /// also generates the sequence of block salts.
     pub fn new(epoch: u64, idle_bytes_max: usize) -> Self {
         Self::with_nonce(epoch, 0, 0, idle_bytes_max)
     }
 
-    /// [`Self::new`] for blocks that carry `nonce`, the first of which will be number `first_seq`. The salt of a block
-    /// then follows from its number, so `vela repair` can verify the records of a block whose header is lost.
+    /// Like [`Self::new`], for blocks that carry `nonce` and are numbered from `first_seq`. A
+    /// block's salt can then be derived from its number, so `vela repair` can verify the records of
+    /// a block whose header is lost.
     pub fn with_nonce(epoch: u64, nonce: u64, first_seq: u64, idle_bytes_max: usize) -> Self {
         let idle = Arc::new(IdleBuffers {
             bytes_max: idle_bytes_max,
@@ -130,7 +133,8 @@ impl BufferPool {
         Self { inner }
     }
 
-    /// Uses the idle buffers of `other`, and their limit, in place of its own.
+    /// Makes this pool share the idle buffers and the size limit of `other` instead of keeping its
+    /// own.
     pub fn share_with(&mut self, other: &Self) {
         let PoolInner {
             epoch,
@@ -142,7 +146,7 @@ impl BufferPool {
         *self = Self::with_idle(*epoch, *nonce, salts.load(Ordering::Relaxed), idle);
     }
 
-    /// Bytes of the idle buffers, which other pools may share.
+    /// Returns the total size in bytes of the idle buffers, which may be shared with other pools.
     pub fn idle_bytes(&self) -> usize {
         self.inner.idle.bytes.load(Ordering::Relaxed)
     }
@@ -173,7 +177,8 @@ impl BufferPool {
         self.shrink(bytes);
     }
 
-    /// Subtracts from the idle bytes. To be called under the lock.
+    /// Subtracts `bytes` from the idle byte count. The caller must hold the lock on the idle
+    /// buffers.
     fn taken(&self, bytes: usize) {
         let before = self.inner.idle.bytes.fetch_sub(bytes, Ordering::Relaxed);
         invariant!(
@@ -219,7 +224,8 @@ impl BufferPool {
             return;
         };
         let mut idle = self.idle();
-        // The oldest buffers are freed, or the sizes of an earlier load would fill the pool for good.
+        // Evict the oldest buffers. Otherwise buffers sized for an earlier workload would occupy
+        // the pool forever.
         while self.inner.idle.bytes.load(Ordering::Relaxed) > others_max
             && let Some(oldest) = idle.pop_front()
         {

@@ -1,8 +1,9 @@
 //! Recovers the intact records of a damaged block.
 //!
-//! Each record has its own checksum, so the records after a damaged one can be found again. A CRC-32C also identifies
-//! the wrong byte, if only one is wrong. For other damage it may point at a correct byte, more often the longer the
-//! record is, so the caller decides how far to trust a correction.
+//! Each record has its own checksum, so the records after a damaged one can still be found. If
+//! exactly one byte is wrong, a CRC-32C also identifies that byte. For other damage it may falsely
+//! point at a correct byte, more often in longer records, so the caller decides how far to trust a
+//! correction.
 
 use bytes::Bytes;
 
@@ -14,37 +15,39 @@ use crate::record::entry_of;
 
 /// The CRC-32C polynomial, reflected.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
-/// Up to this length any one byte is corrected, above it only one bit. Other damage is mistaken for that in at most 1
-/// of 1,000 cases up to 512 KiB, and in 1 of 100 at 5 MiB.
+/// Records up to this length get single-byte error correction, and longer ones only single-bit
+/// correction. Other damage is mistaken for such an error in at most 1 of 1,000 cases up to 512
+/// KiB, and in 1 of 100 at 5 MiB.
 const ANY_BYTE_MAX: usize = 16 << 10;
-/// Bytes that the search for intact records may checksum in one block. Message bytes can look like many records.
+/// Maximum bytes to checksum while searching one block for intact records. The limit is needed
+/// because message bytes can look like many records.
 const SEARCH_MAX: usize = 1 << 30;
 
-/// How far a record can be trusted.
+/// The integrity of a record recovered from a damaged block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Condition {
     /// The body matches its checksum.
     Intact,
     /// The body matches its checksum after one byte was corrected.
     Corrected,
-    /// One or more records, of which any byte may be wrong.
+    /// The bytes span one or more damaged records, and any byte may be wrong.
     Damaged,
 }
 
-/// A record of a block, or the bytes between two intact records.
+/// A record recovered from a damaged block, or the damaged bytes between two intact records.
 #[derive(Debug, Clone)]
 pub struct Piece {
-    /// Where its frame begins in the block.
+    /// Offset of the record's frame in the block.
     pub offset: u32,
     /// The body of the record.
     pub body: Bytes,
-    /// Whether it is intact.
+    /// Whether the record is intact, corrected or damaged.
     pub condition: Condition,
 }
 
 impl Block {
-    /// The intact entries of the damaged block `seq`, as a block that is only good for reading them: they have other
-    /// offsets. `None` if there is no such entry.
+    /// Builds a read-only block from the intact entries of the damaged block `seq`. The entries
+    /// have different offsets than in the original. Returns `None` if no entry is intact.
     pub fn salvaged(shard: u32, seq: u64, pieces: &[Piece]) -> Option<Self> {
         let mut builder = BlockBuilder::new(&BufferPool::new(0, 0), BLOCK_LEN_MAX);
         for piece in pieces {
@@ -65,15 +68,17 @@ impl Block {
     }
 }
 
-/// Undoes the one wrong byte that explains why `bytes` have the checksum `computed` instead of `stored`. `Some(true)`
-/// if it was in `bytes`, `Some(false)` if it is in the stored checksum, `None` if no single byte explains it.
+/// Corrects a single wrong byte that explains why `bytes` has the checksum `computed` instead of
+/// `stored`. Returns `Some(true)` if the error was in `bytes`, `Some(false)` if it is in the stored
+/// checksum, and `None` if no single byte explains the mismatch.
 pub fn correct(bytes: &mut [u8], computed: u32, stored: u32) -> Option<bool> {
     let mut syndrome = computed ^ stored;
     if syndrome.to_le_bytes().iter().filter(|b| **b != 0).count() <= 1 {
         return Some(false);
     }
     let any_byte = bytes.len() <= ANY_BYTE_MAX;
-    // A CRC is linear: run backwards, the difference shrinks to the error at the byte where the error was introduced.
+    // A CRC is linear, so running it backwards reduces the checksum difference to the error pattern
+    // at the corrupted byte.
     for byte in bytes.iter_mut().rev() {
         for _ in 0..8 {
             syndrome = match syndrome >> 31 {
@@ -91,7 +96,8 @@ pub fn correct(bytes: &mut [u8], computed: u32, stored: u32) -> Option<bool> {
     None
 }
 
-/// The header that `raw` begins with if one wrong byte is corrected.
+/// Decodes the block header at the start of `raw` after correcting one wrong byte. Returns `None`
+/// if that is not possible.
 pub fn corrected_header(raw: &[u8]) -> Option<BlockHeader> {
     let mut header: [u8; HEADER_LEN] = *raw.first_chunk()?;
     let mut covered = [header.get(..8)?, header.get(12..)?].concat();
@@ -104,7 +110,8 @@ pub fn corrected_header(raw: &[u8]) -> Option<BlockHeader> {
     BlockHeader::decode(&header).ok()
 }
 
-/// The records of a block whose payload ends at `end`.
+/// Splits a possibly damaged block, whose payload ends at `end`, into intact, corrected and damaged
+/// records.
 pub fn pieces(block: &Bytes, end: usize, salt: u32) -> Vec<Piece> {
     let end = end.min(block.len());
     let (mut pieces, mut at, mut budget) = (Vec::new(), HEADER_LEN, SEARCH_MAX);
@@ -137,13 +144,15 @@ fn piece(block: &Bytes, at: usize, next: usize, condition: Condition) -> Piece {
     }
 }
 
-/// The bytes from `at` to `next` as one record, if nothing but its length field, or else one byte, is wrong.
+/// Tries to recover the bytes from `at` to `next` as one record. Succeeds if only its length field,
+/// or else only one byte, is wrong.
 fn mend(block: &Bytes, at: usize, next: usize, salt: u32) -> Option<Piece> {
     let mut body = block.get(at + FRAME_LEN..next)?.to_vec();
     let crc = crc32c::crc32c_append(salt, &(body.len() as u32).to_le_bytes());
     let crc = crc32c::crc32c_append(crc, &body);
     let condition = match correct(&mut body, crc, u32_at(block, at + 4))? {
-        // A wiped stretch of several records can pass for one record with one wrong byte, which would hide their loss.
+        // Reject a correction if the length is wrong too: several wiped records could pass for one
+        // record with one wrong byte, hiding their loss.
         true if u32_at(block, at) as usize != body.len() => return None,
         true => Condition::Corrected,
         false => Condition::Intact,
@@ -155,7 +164,7 @@ fn mend(block: &Bytes, at: usize, next: usize, salt: u32) -> Option<Piece> {
     })
 }
 
-/// Where the first intact record after the damaged one at `from` begins.
+/// Returns the offset of the first intact record after the damaged record at `from`.
 fn search(block: &[u8], from: usize, end: usize, salt: u32, budget: &mut usize) -> Option<usize> {
     for at in from + 1..end.saturating_sub(FRAME_LEN) {
         let len = u32_at(block, at) as usize;
@@ -175,7 +184,8 @@ mod tests {
     use super::super::{Block, BlockBuilder, BufferPool};
     use super::*;
 
-    /// Records that take 32 bytes each, so that one bit of a length leads to the frame of another.
+    /// Builds a block of 32-byte records, so that flipping one bit of a length makes it point to
+    /// another record's frame.
     fn block() -> (Block, Vec<Vec<u8>>) {
         let bodies: Vec<_> = (1..=6).map(|n| vec![n; 24]).collect();
         let mut builder = BlockBuilder::new(&BufferPool::with_nonce(1, 77, 1, 0), 1 << 20);
@@ -212,7 +222,8 @@ mod tests {
         let (block, _) = block();
         let (mut raw, at) = (block.bytes().to_vec(), HEADER_LEN + 32);
         raw[at + FRAME_LEN..at + 96].fill(0);
-        // The checksum that the first of the three has by chance.
+        // Give the first record a checksum that covers all three records, as could happen by
+        // chance.
         let crc = crc32c::crc32c_append(block.header().salt, &88_u32.to_le_bytes());
         let crc = crc32c::crc32c_append(crc, &raw[at + FRAME_LEN..at + 96]);
         put_at(&mut raw, at + 4, &crc.to_le_bytes());

@@ -1,4 +1,5 @@
-//! Writes one catalog, from packed topics and from catalogs that are small, mostly dead or damaged.
+//! The job that writes a catalog file. Its input is idle topics packed in memory, and existing
+//! catalogs that are small, mostly obsolete or damaged.
 
 use std::collections::BTreeSet;
 
@@ -11,39 +12,41 @@ use crate::idle::{IdleTopic, Place, Snapshot, TopicIds, decode_state};
 use crate::sorted::{Disk, FileId, Output, Report, Tables};
 use crate::wal::WalError;
 
-/// Topics of one catalog, at most. The others wait for the next job.
+/// Maximum number of topics in one catalog. Further topics wait for the next job.
 pub const TOPICS_MAX: usize = 16_384;
-/// Bytes of states at which a catalog takes no more. A job has them in memory.
+/// Maximum total size of the topic states in one catalog, in bytes. The job holds them all in
+/// memory.
 const STATES_MAX: usize = 2 << 20;
-/// Bytes that are written at once. A receipt may wait for one such write.
+/// Number of bytes written per write call. A send receipt may be delayed by one such write.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// See the module, and [`IdleTopics::begin_catalog`](crate::idle::IdleTopics::begin_catalog).
+/// A background job that writes the states of idle topics into a new catalog file; see
+/// [`IdleTopics::begin_catalog`](crate::idle::IdleTopics::begin_catalog).
 #[derive(Debug)]
 pub struct CatalogJob {
     pub(crate) topics: Snapshot,
-    /// The packed topics without extents.
+    /// The topics to store: those packed in memory that have no unsorted entries.
     pub(crate) packed: TopicIds,
-    /// The catalogs that it may replace.
+    /// The existing catalogs that the job may merge into the new one.
     pub(crate) catalogs: Vec<Catalog>,
-    /// The ids of those in which damage was found.
+    /// The ids of the catalogs in which damage was found.
     pub(crate) flawed: BTreeSet<u64>,
-    /// The memory of a packed topic, on average.
+    /// Average memory use of a packed topic, in bytes.
     pub(crate) topic_bytes: u64,
 }
 
-/// What a [`CatalogJob`] has made.
+/// The result of a [`CatalogJob`].
 #[derive(Clone, Debug, Default)]
 pub struct Written {
-    /// As if no topic had been used since the job began.
+    /// The change to the list of catalogs, assuming that no topic was used since the job started.
     pub change: CatalogChange,
-    /// The catalogs that stay because a read has failed, which is no proof of damage.
+    /// The catalogs that were left in place because a read failed, which does not prove damage.
     pub unread: Vec<(FileId, WalError)>,
-    /// The records that point into the new catalog, in the order of their ids.
+    /// The idle topic records that point into the new catalog, sorted by topic id.
     pub(crate) topics: Vec<IdleTopic>,
 }
 
-/// The topics of the new catalog, each with its state.
+/// The topics collected for a new catalog, each with its encoded state.
 #[derive(Default)]
 struct Gathered {
     topics: Vec<(IdleTopic, Vec<u8>)>,
@@ -63,7 +66,7 @@ impl Gathered {
 }
 
 impl CatalogJob {
-    /// Bytes of memory that it takes, about.
+    /// Returns the estimated memory use of the job, in bytes.
     pub fn memory(&self) -> u64 {
         let sparse = self
             .catalogs
@@ -72,14 +75,15 @@ impl CatalogJob {
             .map(|it| it.live.len());
         // Most jobs merge about as many topics as they add.
         let topics = 2 * self.packed.len() + sparse.sum::<u64>();
-        // A name is in the gathered states, both sections and the new records.
+        // Each topic name is held four times: in the collected states, in both file sections and in
+        // the new records.
         4 * (topics * self.topic_bytes).min(STATES_MAX as u64)
     }
 
     pub(crate) async fn run(&self, disk: &impl Disk, output: Output) -> Result<Report, WalError> {
         let (mut report, mut gathered) = (Report::default(), Gathered::default());
         for topic in self.packed.iter().filter_map(|id| self.topics.get(id)) {
-            // Asked before, so that no large state is encoded in vain.
+            // Check the size estimate first, to avoid encoding a large state that does not fit.
             if !gathered.has_room(1, topic.state_bytes()) {
                 break;
             }
@@ -94,7 +98,8 @@ impl CatalogJob {
         for catalog in smallest_first {
             let live = catalog.live.len() as usize;
             let bytes = catalog.states_len as usize * live / catalog.topics.max(1) as usize;
-            // Each copy for size makes a topic's catalog half as large again, so there are few copies and few files.
+            // Merge a catalog for its size only if the result is at least 1.5 times as large, which
+            // keeps both rewrites and files few.
             let is_due = catalog.is_sparse()
                 || self.flawed.contains(&catalog.id)
                 || live <= 2 * gathered.topics.len();
@@ -105,7 +110,8 @@ impl CatalogJob {
             match self.gather(catalog, disk, &mut gathered).await {
                 Ok(()) => removed.push(catalog.id),
                 Err(WalError::Corrupt { .. }) => report.damaged.push(catalog.file()),
-                // To fail the job would let one bad sector keep all topics from being stored.
+                // Skip an unreadable catalog. Failing the job would let one bad sector prevent all
+                // topics from being stored.
                 Err(error @ WalError::Unavailable(_)) => unread.push((catalog.file(), error)),
                 Err(error) => return Err(error),
             }
@@ -117,7 +123,7 @@ impl CatalogJob {
         Ok(report)
     }
 
-    /// Adds all live topics of a catalog, or none.
+    /// Adds all live topics of an existing catalog to `gathered`, or none of them on error.
     async fn gather(
         &self,
         catalog: &Catalog,
@@ -140,11 +146,11 @@ impl CatalogJob {
     }
 }
 
-/// For tools: writes the topics that can be stored into catalogs with the numbers from `output.table` on, and adds those
-/// to `tables`. The checkpoint has to leave these topics out.
+/// Writes all eligible topics into catalogs numbered from `output.table`, and adds those catalogs
+/// to `tables`. Used by offline tools. The checkpoint must omit the stored topics.
 ///
 /// # Errors
-/// Those of the disk.
+/// Returns any disk error.
 pub async fn store_all<'a>(
     topics: impl Iterator<Item = &'a TopicState>,
     tables: &mut Tables,
@@ -158,7 +164,8 @@ pub async fn store_all<'a>(
     storer.flush().await
 }
 
-/// [`store_all`] for topics that come one at a time. It keeps those of one catalog in memory.
+/// An incremental version of [`store_all`] that receives topics one at a time. It buffers one
+/// catalog's topics in memory.
 pub(crate) struct Storer<'a, D> {
     tables: &'a mut Tables,
     disk: &'a D,
@@ -176,7 +183,8 @@ impl<'a, D: Disk> Storer<'a, D> {
         }
     }
 
-    /// Takes a topic if it can be stored.
+    /// Buffers a topic for the next catalog, if it has no unsorted entries and its state can be
+    /// packed.
     pub(crate) async fn offer(&mut self, topic: &TopicState) -> Result<(), WalError> {
         if topic.ledgers.extents() == 0
             && let Some(packed) = IdleTopic::pack(topic, 0)
@@ -190,7 +198,7 @@ impl<'a, D: Disk> Storer<'a, D> {
         Ok(())
     }
 
-    /// Writes the topics that it has taken.
+    /// Writes the buffered topics into a catalog.
     pub(crate) async fn flush(&mut self) -> Result<(), WalError> {
         let written = write(std::mem::take(&mut self.gathered), self.disk, self.output).await?;
         self.output.table += 1;

@@ -1,15 +1,17 @@
-//! Catalogs: immutable files with the states of idle topics.
+//! Catalogs: immutable files that store the states of idle topics.
 //!
 //! ```text
-//! file       states | directory | the states again; each with zeros up to the next page
-//! states     a seed u32, then a frame for each topic's state, in the order of the names
+//! file       states | directory | the states again; each padded with zeros to the next page
+//! states     a seed u32, then a frame for each topic's state, sorted by topic name
 //! directory  one frame that has, for each topic in that order, a length u32 and its record
 //! frame      crc32c u32 | length u32 | content
 //! ```
-//! [`IdleTopic`] has the formats of states and records. Checksums start from a salt that no client knows, so nothing in a
-//! state can pass for a frame. Nothing else has these topics' cursors, hence the two copies.
+//! [`IdleTopic`] defines the formats of states and records. Checksums are seeded with a salt that
+//! no client knows, so no bytes inside a state can be mistaken for a frame. The states are stored
+//! twice because no other file holds these topics' cursors.
 //!
-//! The log says which topics of a catalog are *live*. One that is loaded or deleted is not, and no topic is live in two.
+//! The log records which topics of a catalog are *live*. A topic stops being live when it is loaded
+//! or deleted, and no topic is live in two catalogs.
 
 mod job;
 mod outlines;
@@ -32,20 +34,22 @@ use crate::sorted::FileId;
 
 const FRAME_LEN: usize = 8;
 const SEED_LEN: usize = 4;
-/// No job writes a longer section, so a greater length is damage.
+/// Maximum length of a catalog section, in bytes. No job writes a longer one, so a greater length
+/// indicates damage.
 const SECTION_MAX: u32 = 64 << 20;
 
-/// What the log knows of a catalog.
+/// The descriptor of a catalog file (a file of idle topic states), as stored in the log and in
+/// checkpoints.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Catalog {
-    /// The number in its name.
+    /// The catalog's id, which is the number in its file name.
     pub id: u64,
-    /// The number of topics that were written into it.
+    /// The number of topics that were written into the catalog.
     pub topics: u32,
-    /// Those whose state it still has.
+    /// The topics whose current state is still the one in this catalog.
     pub live: TopicIds,
     salt: u32,
-    /// Bytes of the sections, without padding.
+    /// Lengths of the states and directory sections in bytes, without padding.
     states_len: u32,
     directory_len: u32,
 }
@@ -53,17 +57,18 @@ pub struct Catalog {
 impl Eq for Catalog {}
 
 impl Catalog {
-    /// Its file.
+    /// Returns the id of the catalog's file.
     pub fn file(&self) -> FileId {
         FileId::catalog(self.id)
     }
 
-    /// The size of its file.
+    /// Returns the size of the catalog's file, in bytes.
     pub fn bytes(&self) -> u64 {
         self.copy_at() + self.directory_at()
     }
 
-    /// Whether fewer than half of its topics are live, so that it is worth writing them anew.
+    /// Returns whether fewer than half of the catalog's topics are live, which makes it worth
+    /// rewriting.
     pub fn is_sparse(&self) -> bool {
         2 * self.live.len() < self.topics.into()
     }
@@ -104,17 +109,18 @@ impl Catalog {
     }
 }
 
-/// The content of [`Record::Catalogs`](crate::Record::Catalogs). It applies as a whole or not at all.
+/// The content of [`Record::Catalogs`](crate::Record::Catalogs): an atomic change to the list of
+/// catalog files.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct CatalogChange {
-    /// The ids of the catalogs that go. Their live topics are live in the new one.
+    /// The ids of the catalogs to remove. Their live topics move to the added catalog.
     pub removed: Vec<u64>,
-    /// The catalog that comes.
+    /// The new catalog, if any.
     pub added: Option<Catalog>,
 }
 
 impl CatalogChange {
-    /// The bytes of the record.
+    /// Encodes the change as the payload of a log record.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_len(&mut out, self.removed.len());
@@ -124,10 +130,10 @@ impl CatalogChange {
         out
     }
 
-    /// Reads the bytes of a record.
+    /// Decodes the change from the payload of a log record.
     ///
     /// # Errors
-    /// [`Malformed`] if they are no change.
+    /// Returns [`Malformed`] if the bytes are not a valid catalog change.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let (mut r, mut change) = (Reader::new(bytes), Self::default());
         for _ in 0..r.count(8)? {
@@ -140,7 +146,8 @@ impl CatalogChange {
     }
 }
 
-/// The salt of a file. A broker of a cluster has one seed for all, and no file must pass for another.
+/// Derives the checksum salt of a catalog file. The shard and file id are mixed in because a
+/// cluster broker uses one seed for all files, and no file may verify as another.
 fn salt_of(seed: u32, shard: u32, file: FileId) -> u32 {
     let of_shard = crc32c::crc32c_append(seed, &shard.to_le_bytes());
     crc32c::crc32c_append(of_shard, &file.0.to_le_bytes())
@@ -154,7 +161,7 @@ fn put_frame(out: &mut Vec<u8>, salt: u32, content: &[u8]) {
     put_at(out, start, &crc.to_le_bytes());
 }
 
-/// The content of the frame at `offset`, if it is intact.
+/// Returns the content of the frame at `offset`, or `None` if its checksum does not match.
 fn frame_at(bytes: &[u8], offset: usize, salt: u32) -> Option<&[u8]> {
     let len = u32_at(bytes, offset + 4) as usize;
     let covered = bytes.get(offset + 4..offset + FRAME_LEN + len)?;

@@ -1,7 +1,7 @@
-//! What a check keeps in memory of the stored topics.
+//! Compact in-memory summaries (outlines) of the topics stored in catalogs, used by `vela check`.
 //!
-//! The *outline* of a topic is its name, its ledgers, and what ties it to a compacted view. The rest of its state is read
-//! from the catalog again when it is needed.
+//! The *outline* of a topic consists of its name, its ledgers, and the state that links it to its
+//! compacted view. The rest of the topic's state is read from the catalog again when needed.
 
 use vela_base::invariant::broken;
 
@@ -16,19 +16,19 @@ use crate::{TopicId, TopicState};
 #[derive(Debug)]
 struct Slot {
     id: TopicId,
-    /// The offset of the state among those of the catalog.
+    /// Offset of the topic's full state in the catalog's states section.
     frame: u32,
-    /// The range of the outline in [`Part::encoded`].
+    /// Byte range (`start..end`) of the topic's encoded outline in [`Part::encoded`].
     start: u32,
     end: u32,
 }
 
-/// The outlines from one catalog.
+/// The topic outlines (name and ledgers) read from one catalog.
 #[derive(Debug)]
 struct Part {
-    /// Its live topics are those whose outlines count.
+    /// The catalog's descriptor. Only the outlines of its live topics are valid.
     catalog: Catalog,
-    /// In the order of their ids.
+    /// The location of each topic's outline, sorted by topic id.
     slots: Vec<Slot>,
     encoded: Vec<u8>,
 }
@@ -40,7 +40,8 @@ impl Part {
     }
 }
 
-/// See the module.
+/// The names and ledgers (outlines) of all topics stored in catalogs, kept in memory during a
+/// check.
 #[derive(Debug, Default)]
 pub(crate) struct Outlines {
     parts: Vec<Part>,
@@ -59,7 +60,8 @@ fn outline_of(mut state: TopicState) -> TopicState {
 }
 
 impl Outlines {
-    /// Scans a catalog, and returns also its intact live topics. They replace those of earlier catalogs.
+    /// Scans a catalog and adds the outlines of its intact live topics, replacing any from earlier
+    /// catalogs. Returns the damage found and the ids of those topics.
     pub(crate) async fn add(
         &mut self,
         catalog: &Catalog,
@@ -111,7 +113,8 @@ impl Outlines {
         (ids & &self.ids).into_iter().for_each(|id| self.remove(id));
     }
 
-    /// The outline of a topic.
+    /// Returns a partial state of topic `id` that holds only its name, ledgers and compaction
+    /// state.
     pub(crate) fn get(&self, id: TopicId) -> Option<TopicState> {
         let part = self.parts.iter().find(|it| it.catalog.live.contains(id))?;
         let slot = part.slot(id)?;
@@ -120,7 +123,8 @@ impl Outlines {
             .ok()
     }
 
-    /// Calls `visit` with the whole state of each of these topics that it has, catalog by catalog.
+    /// Reads the full state of each known topic in `ids` from its catalog, and passes it to
+    /// `visit`. Topics are visited catalog by catalog.
     pub(crate) async fn read(
         &self,
         ids: &TopicIds,

@@ -1,6 +1,7 @@
-//! Reads a catalog: one state, the directory, or everything that is intact.
+//! Reads a catalog file: one topic's state, the directory, or all intact contents.
 //!
-//! A state counts as lost only if both copies were found damaged. A read that fails says nothing about it.
+//! A state counts as lost only if both of its copies are found damaged. A failed read proves
+//! nothing about it.
 
 use bytes::Bytes;
 
@@ -12,27 +13,27 @@ use crate::sorted::{Disk, FileId, Tables};
 use crate::wal::WalError;
 use crate::{TopicId, TopicState};
 
-/// A section that cannot be read whole is read in parts of so many bytes.
+/// If reading a whole section fails, it is read again in parts of this many bytes.
 const PART_BYTES: usize = 64 << 10;
 
-/// The read of one stored topic.
+/// A request to read one idle topic's state from its catalog file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Load {
-    /// The topic's record.
+    /// The in-memory record of the idle topic to load.
     pub topic: IdleTopic,
     place: Place,
     salt: u32,
     copy_at: u64,
 }
 
-/// What a [`Load`] has read.
+/// The result of a [`Load`].
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// The topic as a packed one.
+    /// The topic's record, now with the state packed in memory.
     pub topic: IdleTopic,
-    /// Its [encoded state](IdleTopic::encoded_state).
+    /// The topic's [encoded state](IdleTopic::encoded_state).
     pub state: Bytes,
-    /// Its catalog, if the first copy was damaged.
+    /// The id of the catalog, if the first copy of the state was damaged.
     pub flawed: Option<u64>,
 }
 
@@ -51,7 +52,7 @@ impl Load {
         })
     }
 
-    /// Takes one read, unless the first copy is damaged.
+    /// Reads the topic's state. This needs a single read unless the first copy is damaged.
     pub(crate) async fn run(&self, disk: &impl Disk) -> Result<Loaded, WalError> {
         let (file, offset) = (
             FileId::catalog(self.place.catalog),
@@ -80,7 +81,8 @@ impl Load {
     }
 }
 
-/// What a read has returned; nothing if the range is damaged or may have a bad sector. The latter is noted in `failure`.
+/// Converts a read error into empty bytes if the range is damaged or may contain a bad sector. A
+/// possible bad sector is also recorded in `failure`.
 fn tolerate(
     read: Result<Bytes, WalError>,
     failure: &mut Option<WalError>,
@@ -93,7 +95,7 @@ fn tolerate(
     Ok(Bytes::new())
 }
 
-/// The two copies of a catalog's states. Each is read when it is first needed.
+/// Reader for the two copies of a catalog's topic states. Each copy is read on first use.
 pub(super) struct States<'a, D> {
     catalog: &'a Catalog,
     disk: &'a D,
@@ -111,7 +113,7 @@ impl<'a, D: Disk> States<'a, D> {
         }
     }
 
-    /// Copy 0 or 1, with zeros for what cannot be read.
+    /// Returns copy 0 or 1 of the states section, with zeros in place of unreadable parts.
     async fn copy(&mut self, number: usize) -> Result<&[u8], WalError> {
         let (file, len) = (self.catalog.file(), self.catalog.states_len as usize);
         while self.copies.len() <= number {
@@ -133,12 +135,13 @@ impl<'a, D: Disk> States<'a, D> {
         Ok(self.copies.get(number).map_or(&[], |it| it))
     }
 
-    /// The state whose frame begins at `offset`, if one copy of it is intact.
+    /// Returns the encoded state whose frame starts at `offset`, if either copy of it is intact.
     pub(super) async fn at(&mut self, offset: usize) -> Result<Option<Vec<u8>>, WalError> {
         let (salt, live) = (self.catalog.salt, &self.catalog.live);
         for number in 0..2 {
             let copy = self.copy(number).await?;
-            // The id is the cheaper test, for a search that goes byte by byte.
+            // Check the topic id before the checksum, because that is cheaper when searching byte
+            // by byte.
             let copy = Some(copy).filter(|it| live.contains(u32_at(it, offset + FRAME_LEN)));
             if let Some(state) = copy.and_then(|it| frame_at(it, offset, salt)) {
                 return Ok(Some(state.to_vec()));
@@ -147,14 +150,15 @@ impl<'a, D: Disk> States<'a, D> {
         Ok(None)
     }
 
-    /// Finds the intact states of the live topics without the directory.
+    /// Scans for the intact states of the live topics without using the directory.
     async fn search(&mut self, mut found: impl FnMut(TopicState, Place)) -> Result<(), WalError> {
         let (catalog, mut offset, mut at_frame) = (self.catalog, SEED_LEN as u32, true);
         while offset < catalog.states_len {
             let state = self.at(offset as usize).await?;
             let mut len = state.as_ref().map(Vec::len);
             if len.is_none() && at_frame {
-                // That of a topic which is not live.
+                // The frame may belong to a topic that is no longer live. If it is intact, skip it
+                // as a whole.
                 len = frame_at(self.copy(0).await?, offset as usize, catalog.salt).map(<[u8]>::len);
             }
             at_frame = len.is_some();
@@ -174,7 +178,7 @@ impl<'a, D: Disk> States<'a, D> {
         Ok(())
     }
 
-    /// The error for a state that was not found.
+    /// Returns the error to report for a topic state that could not be found.
     pub(super) fn loss(&self) -> WalError {
         let what = "the states of idle topics are damaged or missing";
         let damage = || self.disk.damage(self.catalog.file(), 0, what);
@@ -182,7 +186,8 @@ impl<'a, D: Disk> States<'a, D> {
     }
 }
 
-/// The states at the beginning of a catalog of which the log says nothing, up to the first that is damaged.
+/// Decodes the topic states of a catalog that the log has no descriptor for, stopping at the first
+/// damaged state.
 pub(crate) fn states_in(
     bytes: &[u8],
     shard: u32,
@@ -196,28 +201,29 @@ pub(crate) fn states_in(
     })
 }
 
-/// A stored topic of whose state no copy is intact.
+/// A topic in a catalog for which both copies of the state are damaged.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Lost {
-    /// Its number.
+    /// The topic's id.
     pub id: TopicId,
-    /// Its name, if the directory is intact.
+    /// The topic's name, if the catalog's directory is intact.
     pub name: Option<String>,
-    /// Its catalog.
+    /// The catalog file that stored the topic.
     pub file: FileId,
 }
 
-/// What is wrong with a catalog.
+/// The damage found by scanning a catalog.
 #[derive(Debug, Default)]
 pub struct Scan {
-    /// The live topics that are not intact.
+    /// The live topics whose state is lost.
     pub lost: Vec<Lost>,
-    /// Some part of the file is damaged, even if nothing is lost.
+    /// Whether any part of the file is damaged, even if no topic is lost.
     pub is_damaged: bool,
 }
 
 impl Catalog {
-    /// The records of the live topics in the order of their names; `None` if the directory is damaged.
+    /// Reads the directory and returns the records of the live topics, sorted by name. Returns
+    /// `None` if the directory is damaged.
     pub(crate) async fn directory(
         &self,
         disk: &impl Disk,
@@ -237,7 +243,8 @@ impl Catalog {
         Ok(topics.filter(|it| it.len() as u64 == self.live.len()))
     }
 
-    /// What [`Self::directory`] would have, made from the states.
+    /// Rebuilds the result of [`Self::directory`] from the topic states, for use when the directory
+    /// is damaged.
     pub(crate) async fn rebuild_directory(
         &self,
         disk: &impl Disk,
@@ -254,12 +261,13 @@ impl Catalog {
     /// Reads and verifies the whole file.
     ///
     /// # Errors
-    /// Those of the disk that are no damage.
+    /// Returns disk errors that do not indicate damage.
     pub async fn scan(&self, disk: &impl Disk) -> Result<Scan, WalError> {
         self.scan_with(disk, |_, _| {}).await
     }
 
-    /// [`Self::scan`] that calls `visit` with each intact live topic, and the offset of its frame.
+    /// Like [`Self::scan`], but also calls `visit` with each intact live topic and the offset of
+    /// its frame.
     pub(crate) async fn scan_with(
         &self,
         disk: &impl Disk,

@@ -30,7 +30,8 @@ fn device(id: TopicId) -> TopicState {
     state
 }
 
-/// A shard whose topics are all idle, what a replay of its records gives, and what both should have.
+/// A test shard whose topics are all idle: its live state, the state from replaying its records,
+/// and a model of the expected topics.
 #[derive(Default)]
 struct Shard {
     live: ShardState,

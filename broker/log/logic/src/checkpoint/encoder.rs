@@ -13,18 +13,20 @@ use super::super::{CursorState, Feature, Format, TopicState};
 use super::MAGIC;
 use vela_base::invariant::invariant;
 
-/// A ledger with more extents shares them with the encoder, which copies them later. One turn may add thousands of topics.
+/// A ledger with more extents than this shares them with the encoder, which copies them later. The
+/// limit is low because one event loop iteration may add thousands of topics.
 const SHARED_FROM: usize = 16;
-/// Short topics are gathered into parts of about so many bytes, each of which is written whole.
+/// Small topics are batched into parts of about this many bytes, each of which is written to the
+/// output in one step.
 const PART_BYTES: usize = 32 << 10;
-/// Bytes of an extent in a checkpoint.
+/// Encoded size of an extent in a checkpoint, in bytes.
 const EXTENT_BYTES: usize = 20;
 
-/// Data that was added and is not in the output yet.
+/// Checkpoint data that was added to the encoder but not yet written to the output.
 #[derive(Debug)]
 enum Part {
     Bytes(Vec<u8>),
-    /// The extents from this index on.
+    /// A ledger's shared extents, and the index of the next one to encode.
     Extents(Arc<VecDeque<Extent>>, usize),
     Pieces(Box<dyn Pieces>),
 }
@@ -38,11 +40,11 @@ pub struct Encoder {
     /// The checksum of `out`.
     crc: u32,
     parts: VecDeque<Part>,
-    /// Data that was added after the last part.
+    /// Encoded bytes that follow the last queued part.
     tail: Vec<u8>,
 }
 
-/// The version of the checkpoints of a format.
+/// Returns the checkpoint version to write for a storage format.
 fn version(format: Format) -> u32 {
     if format.allows(Feature::RedeliveryCounts) {
         super::VERSION
@@ -54,12 +56,13 @@ fn version(format: Format) -> u32 {
 }
 
 impl Encoder {
-    /// For the state that the blocks up to `seq` leave. The output has room for `capacity` bytes at first.
+    /// Starts a checkpoint of the state after block `seq`. `capacity` is the initial size of the
+    /// output buffer, in bytes.
     pub fn new(seq: u64, next_topic: TopicId, tables: &Tables, capacity: usize) -> Self {
         Self::with_format(Format::default(), seq, next_topic, tables, capacity)
     }
 
-    /// [`Self::new`] in another format than the default.
+    /// Like [`Self::new`], but for the given storage format instead of the default.
     pub fn with_format(
         mut format: Format,
         seq: u64,
@@ -71,7 +74,8 @@ impl Encoder {
             format.allows(Feature::Catalogs) || tables.catalog_list().is_empty(),
             "a shard of format {format} has catalogs"
         ) {
-            // Better a checkpoint that an older broker refuses than one without the stored topics.
+            // Upgrade the format: a checkpoint that an older broker rejects is better than one that
+            // omits the topics in catalogs.
             format = Feature::Catalogs.format();
         }
         let mut tail = Vec::new();
@@ -98,7 +102,8 @@ impl Encoder {
         self.seq
     }
 
-    /// Adds a topic, in a time that does not grow with the extents of its long ledgers. The topic may change afterwards.
+    /// Adds a topic without copying the extents of its long ledgers, so the cost does not grow with
+    /// them. The topic may be modified afterwards.
     pub fn add_shared(&mut self, topic: &mut TopicState) {
         self.begin_topic(topic);
         for ledger in topic.ledgers.ledgers_mut() {
@@ -134,7 +139,8 @@ impl Encoder {
             topic.id
         );
         let out = &mut self.tail;
-        // A mark before each topic instead of a count before all: the number of topics is not known here.
+        // Write a marker before each topic instead of a leading count, because the number of topics
+        // is not known yet.
         out.push(1);
         put_u32(out, topic.id);
         put_text(out, &topic.name);
@@ -172,7 +178,7 @@ impl Encoder {
         *budget = budget.saturating_sub(written.len());
     }
 
-    /// The checkpoint of the topics that were added.
+    /// Finishes the encoding and returns the checkpoint's bytes.
     pub fn finish(mut self) -> Vec<u8> {
         self.tail.push(0);
         self.write(&mut { usize::MAX });
@@ -192,7 +198,8 @@ impl Sink for Encoder {
     }
 }
 
-/// Encodes the fields after a topic's name at once, in the version of [`TopicState::packed_version`].
+/// Encodes all fields that follow a topic's name in one step, using the version from
+/// [`TopicState::packed_version`].
 pub(crate) fn encode_unnamed(out: &mut Vec<u8>, topic: &TopicState) {
     put_head(out, topic);
     put_ledgers(out, topic);
@@ -206,10 +213,10 @@ fn put_head(out: &mut Vec<u8>, topic: &TopicState) {
         terminated,
         properties,
         ledgers,
-        // The caller has encoded these.
+        // The caller has already encoded the id and name.
         id: _,
         name: _,
-        // `end_topic` encodes these.
+        // `end_topic` encodes the remaining fields.
         cursors: _,
         next_cursor: _,
         sequences: _,
@@ -292,7 +299,7 @@ mod tests {
     use super::super::encode;
     use super::*;
 
-    /// Three ledgers of so many extents, each of one entry.
+    /// Builds a topic with three ledgers, each with `extents` extents of one entry.
     fn topic(id: TopicId, extents: i64) -> TopicState {
         let mut topic = TopicState::new(id, "t", 0);
         let mut seq = 0;

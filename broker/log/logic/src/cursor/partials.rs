@@ -1,27 +1,29 @@
-//! The ack sets of the entries that are acknowledged in part, packed into pages.
+//! A compact map from partly acknowledged entries to their ack sets, stored in pages.
 //!
-//! A set takes 4 bytes and its words. A clone shares the pages, and a later change copies only the one that it touches.
+//! Each set takes 4 bytes plus its words. Clones share the pages, and a later change copies only
+//! the affected page.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::Position;
 
-/// The words in a page. A longer set has a page of its own.
+/// Capacity of a page in 64-bit words. A longer ack set gets a page of its own.
 const PAGE_WORDS: usize = 256;
-/// The memory of a page beside its slots and words.
+/// Memory overhead of a page in bytes, in addition to its slots and words.
 const OVERHEAD_BYTES: usize = 128;
 
-/// The first position that the page of an entry can have.
+/// Returns the base position of the page for entry `at`, which is the entry id rounded down to a
+/// multiple of 65,536.
 fn base_of(at: Position) -> Position {
     Position::new(at.ledger, at.entry & !i64::from(u16::MAX))
 }
 
 #[derive(Copy, Clone, Debug)]
 struct Slot {
-    /// The entry's distance from the base of the page.
+    /// The entry id relative to the page's base position.
     offset: u16,
-    /// The index of the set's first word.
+    /// The index of the ack set's first word in the page's `words`.
     start: u16,
 }
 
@@ -87,14 +89,14 @@ impl Page {
         self.slots.insert(slot, Slot { offset, start });
     }
 
-    /// Appends the sets of another page from a slot on.
+    /// Appends the ack sets of `other`, starting at index `slot`.
     fn append(&mut self, other: &Page, slot: usize) {
         for (at, set) in other.starting_at(slot) {
             self.insert(self.slots.len(), at, set);
         }
     }
 
-    /// Removes the slots from `from` up to `end`, which stays.
+    /// Removes the slots in the range `from..end`.
     fn remove(&mut self, from: usize, end: usize) {
         let words = self.words.drain(self.start(from)..self.start(end)).len();
         self.slots.drain(from..end);
@@ -110,7 +112,8 @@ impl Page {
 /// A map from entries to ack sets, none of which is empty.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Partials {
-    /// In order. Only a sole page may be empty: it saves allocations where one batch after the other is completed.
+    /// The pages in position order. A page may be empty only if it is the only one, which avoids
+    /// allocations when batches are completed one after another.
     pages: VecDeque<Arc<Page>>,
     len: usize,
     bytes: usize,
@@ -143,7 +146,8 @@ impl Partials {
         Some(page.position(page.slots.last()?))
     }
 
-    /// The page and the slot of the first set from `at` on, or the end of the last page.
+    /// Returns the page and slot index of the first ack set at or after `at`, or the end of the
+    /// last page.
     #[inline]
     fn locate(&self, at: Position) -> (usize, usize) {
         let index = match self.pages.len() {
@@ -154,7 +158,7 @@ impl Partials {
         (index, self.pages.get(index).map_or(0, slot))
     }
 
-    /// The first set from `from` on.
+    /// Returns the first ack set at or after `from`, with its position.
     #[inline]
     pub(super) fn next(&self, from: Position) -> Option<(Position, &[i64])> {
         let (index, slot) = (!self.is_empty()).then(|| self.locate(from))?;
@@ -167,7 +171,7 @@ impl Partials {
         (found == at).then_some(set)
     }
 
-    /// The sets from `from` on, in order.
+    /// Iterates in order over the ack sets at or after `from`.
     pub(super) fn starting_at(&self, from: Position) -> impl Iterator<Item = (Position, &[i64])> {
         let (index, mut slot) = self.locate(from);
         let pages = self.pages.range(index..);
@@ -224,7 +228,8 @@ impl Partials {
         while !self.is_empty() && self.remove_in_page(first, last) {}
     }
 
-    /// Removes those of one page. True if the next page may have more.
+    /// Removes the ack sets from `first` to `last` that are in one page. Returns true if the next
+    /// page may hold more.
     fn remove_in_page(&mut self, first: Position, last: Position) -> bool {
         let (index, from) = self.locate(first);
         let Some(page) = self.pages.get(index) else {
@@ -246,7 +251,7 @@ impl Partials {
         more
     }
 
-    /// Moves the sets of a page into the one before, if that stays half empty.
+    /// Merges page `index` into the previous page, if the result is at most half full.
     fn merge(&mut self, index: usize) {
         if let Some(before) = self.pages.get(index.wrapping_sub(1))
             && let Some(page) = self.pages.get(index)

@@ -1,9 +1,10 @@
-//! How often the unacknowledged entries of a cursor were redelivered.
+//! The redelivery counts of a cursor's unacknowledged entries.
 
 use super::partials::Partials;
 use crate::Position;
 
-/// The redelivery counts above zero. Each is kept like an ack set of one word; a cursor without any has only a null pointer.
+/// A map from entries to their non-zero redelivery counts. Each count is stored like a one-word ack
+/// set, and an empty map is just a null pointer.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Redeliveries(Option<Box<Partials>>);
 
@@ -14,24 +15,24 @@ fn count_of(words: &[i64]) -> u32 {
 impl Redeliveries {
     pub(super) const NONE: Self = Self(None);
 
-    /// Whether no entry has a count.
+    /// Returns whether no entry has a redelivery count.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.0.is_none()
     }
 
-    /// The number of entries that have a count.
+    /// Returns the number of entries that have a redelivery count.
     pub fn len(&self) -> usize {
         self.pages().map_or(0, Partials::len)
     }
 
-    /// The count of an entry.
+    /// Returns the redelivery count of an entry, or 0 if it has none.
     #[inline]
     pub fn get(&self, at: Position) -> u32 {
         self.pages().and_then(|it| it.get(at)).map_or(0, count_of)
     }
 
-    /// The entries with their counts, oldest first.
+    /// Iterates over the entries and their redelivery counts, oldest first.
     pub fn iter(&self) -> impl Iterator<Item = (Position, u32)> {
         let all = self.pages().into_iter().flat_map(|it| it.iter());
         all.map(|(at, words)| (at, count_of(words)))
@@ -46,7 +47,7 @@ impl Redeliveries {
         self.0.get_or_insert_default().insert(at, &[count.into()]);
     }
 
-    /// Removes the counts from `first` to `last`.
+    /// Removes the redelivery counts of the entries from `first` to `last`.
     #[inline]
     pub(super) fn remove(&mut self, first: Position, last: Position) {
         if let Some(pages) = &mut self.0 {

@@ -7,16 +7,18 @@ use crate::pieces::{Pieces, Sink};
 use crate::positions::following;
 use crate::{Ledgers, Malformed, Position, PositionSet, RANGE_BYTES};
 
-/// The first version of checkpoints with bitmaps and short ack sets.
+/// The first checkpoint version that stores acknowledgments as bitmaps and uses the short ack set
+/// encoding.
 const COMPACT_VERSION: u32 = 7;
-/// The first version with redelivery counts.
+/// The first checkpoint version that stores redelivery counts.
 const COUNTS_VERSION: u32 = 8;
-/// The size of a piece. Less than that is encoded at once.
+/// Number of bytes encoded in one incremental step. Smaller data is encoded immediately.
 const PIECE_BYTES: usize = 4096;
 const INCONSISTENT: Malformed = Malformed::Inconsistent("acknowledged ranges");
 
 impl AckState {
-    /// Encodes the cursor for a checkpoint of this version. Large parts are handed over as snapshots.
+    /// Encodes the cursor for checkpoint version `version`. Large parts are passed to `out` as
+    /// snapshots to be encoded later.
     pub(crate) fn encode(&self, out: &mut impl Sink, version: u32) {
         let compact = version >= COMPACT_VERSION;
         put_position(out.now(), self.mark_delete);
@@ -44,13 +46,15 @@ impl AckState {
         ledgers: &Ledgers,
     ) -> Result<Self, Malformed> {
         let compact = version >= COMPACT_VERSION;
-        // As in a replay of records, future entries are never acknowledged in advance.
+        // Clamp to the last entry: as when replaying records, future entries must never be
+        // acknowledged in advance.
         let mut state = Self::new(r.position()?.min(ledgers.end()));
         state.acked = match compact {
             true => PositionSet::decode(r)?,
             false => ranges(r, ledgers)?,
         };
-        // The first entry in each ledger, or one beyond the ledger's end.
+        // Validate the first acknowledged entry of each ledger, and detect any entry beyond a
+        // ledger's end.
         let mut next = state.acked.first();
         while let Some(at) = next {
             let valid = at > state.mark_delete && ledgers.contains(at);
@@ -113,7 +117,8 @@ fn put_pieces(out: &mut impl Sink, bytes: usize, pieces: impl Pieces + 'static) 
     }
 }
 
-/// The ranges from a position on, as versions up to 6 list them.
+/// Incremental encoder of acknowledged ranges for checkpoint versions up to 6. Holds the set and
+/// the next position to encode.
 #[derive(Debug)]
 struct Ranges(PositionSet, Position);
 
@@ -144,7 +149,7 @@ fn ranges(r: &mut Reader<'_>, ledgers: &Ledgers) -> Result<PositionSet, Malforme
     Ok(set)
 }
 
-/// The ack sets after the last one that was written.
+/// Incremental encoder of ack sets, which continues after the position `last`.
 #[derive(Debug)]
 struct Sets {
     sets: Partials,
@@ -170,8 +175,9 @@ impl Pieces for Sets {
     }
 }
 
-/// One byte for the distance from the `last` entry, one for the length, and the set without the zero bytes at its end.
-/// In place of a number that does not fit stands 0, and then the whole position or the whole set.
+/// Encodes an ack set compactly: one byte for the distance from the `last` entry, one byte for the
+/// length, and the set without trailing zero bytes. If a number does not fit in a byte, a 0 is
+/// written instead, followed by the full position or the full set.
 fn put_short_set(out: &mut Vec<u8>, last: Position, at: Position, open: &[i64]) {
     match u8::try_from(at.entry - last.entry) {
         Ok(distance) if at.ledger == last.ledger => out.push(distance),

@@ -58,18 +58,18 @@ fn sets_are_anded_until_empty() {
     assert_eq!(ack(&mut c, 0b1110), (false, 0));
     assert_eq!(ack(&mut c, 0b0111), (false, 1));
     assert_eq!(c.ack_set(p(1, 1)), Some(&[0b0110][..]));
-    // Bits beyond the batch keep nothing open.
+    // Bits beyond the batch size are ignored, so the entry becomes fully acknowledged.
     assert_eq!(ack(&mut c, 1 << 40), (true, 2));
     assert_eq!((c.ack_set(p(1, 1)), c.is_acked(p(1, 1))), (None, true));
-    // Nothing cleared, nothing kept.
+    // An ack set that acknowledges no batch index is not stored.
     assert_eq!(
         c.ack_partial(&t, p(1, 0), &[0b11], Some(2)),
         Outcome::default()
     );
     assert_eq!(c.partials().len(), 0);
-    // Without the size, what lies below the highest open bit counts.
+    // Without a batch size, only the bits below the highest set bit count as acknowledged.
     assert_eq!(c.ack_partial(&t, p(1, 0), &[0, 0b100], None).cleared, 66);
-    // A whole ack ends the set.
+    // Acknowledging the whole entry removes its ack set.
     assert!(c.ack(&t, p(1, 0)).newly_acked);
     assert_eq!((c.partials().len(), c.mark_delete()), (0, p(1, 1)));
 }
@@ -107,7 +107,7 @@ fn cumulative() {
     );
     assert!(c.ack_cumulative(&t, p(1, 2), &[0]).unwrap().newly_acked);
     assert_eq!(c.mark_delete(), p(1, 3));
-    // What is still to come is never acknowledged ahead.
+    // Entries that do not exist yet are never acknowledged in advance.
     c.ack_cumulative(&t, Position::LATEST, &[]).unwrap();
     assert_eq!(c.mark_delete(), p(1, 4));
     t.push(p(1, 5), 1, 1, 64).unwrap();
@@ -151,7 +151,8 @@ fn many_holes() {
     assert_eq!((c.ranges().len(), c.backlog(&t, t.last().unwrap())), (0, 0));
 }
 
-/// The cursor as it comes out of a checkpoint, and the bytes that it takes there.
+/// Encodes and decodes the cursor in checkpoint version `version`. Returns the decoded cursor and
+/// its encoded size in bytes.
 fn reloaded(c: &AckState, version: u32, t: &Ledgers) -> Result<(AckState, usize), Malformed> {
     let mut bytes = Vec::new();
     c.encode(&mut bytes, version);
@@ -232,7 +233,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// The cursor as plain sets: what is acknowledged is listed entry by entry.
+/// Reference model of a cursor, which lists every acknowledged entry in plain sets.
 struct Model {
     mark: Position,
     acked: BTreeSet<Position>,

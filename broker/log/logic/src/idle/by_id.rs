@@ -1,4 +1,4 @@
-//! Records by id, in a tree whose nodes are copied on write.
+//! A copy-on-write tree of idle topic records, keyed by topic id.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,14 +6,16 @@ use std::sync::Arc;
 use super::IdleTopic;
 use crate::TopicId;
 
-/// The ids of a leaf, and of a branch, differ only in so many bits.
+/// The topic ids within one leaf differ only in their lowest `LEAF_BITS` bits, and those within one
+/// branch in their lowest `BRANCH_BITS`.
 const LEAF_BITS: u32 = 5;
 const BRANCH_BITS: u32 = 12;
 
 type Leaf = Arc<Vec<IdleTopic>>;
 type Branch = Arc<BTreeMap<u32, Leaf>>;
 
-/// The records of the idle topics at one moment. Checkpoints and jobs read it while the shard goes on.
+/// A copy-on-write snapshot of the idle topic records. Checkpoints and background jobs read it
+/// while the shard keeps changing.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot(BTreeMap<u32, Branch>);
 
@@ -39,7 +41,8 @@ impl Snapshot {
         if let Some(old) = leaf.get_mut(at).filter(|it| it.id() == id) {
             return Some(std::mem::replace(old, topic));
         }
-        // A copied leaf has no spare room, and doubling it would go beyond what a leaf can have.
+        // Grow in steps of 8. A cloned leaf has no spare capacity, and doubling it could exceed the
+        // maximum leaf size.
         leaf.reserve_exact((leaf.len() + 1).next_multiple_of(8) - leaf.len());
         leaf.insert(at, topic);
         None

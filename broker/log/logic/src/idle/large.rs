@@ -1,26 +1,30 @@
-//! Packed topics with large bitmaps. Encoding those would take too long for a turn, so the record shares the state as it
-//! is. Only the threads that write and read catalogs encode and decode it.
+//! Idle topics with large acknowledgment bitmaps. Encoding those would stall the event loop, so the
+//! topic's record shares the unencoded state. Only the background threads that write and read
+//! catalogs encode and decode it.
 
 use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::TopicState;
 
-/// Bytes of bitmaps from which a topic is *large*.
+/// A topic is *large* if its acknowledgment and transaction bitmaps take at least this many bytes.
 pub const LARGE_BYTES: usize = 16 << 10;
-/// Bytes of bitmaps of a topic that is packed, at most. One with more stays loaded.
+/// Maximum size of the bitmaps of a topic that can be unloaded, in bytes. A topic with larger
+/// bitmaps stays loaded.
 pub(super) const BITMAPS_MAX: usize = 32 << 20;
-/// So many times its bitmaps are in memory while a large topic is loaded.
+/// Number of copies of a large topic's bitmaps that are in memory while the topic is being loaded.
 pub const LOAD_COPIES: u64 = 3;
 
-/// The memory of a topic's holes, ack sets, redelivery counts and aborted entries.
+/// Returns the memory in bytes used by a topic's acknowledgment holes, ack sets, redelivery counts
+/// and aborted entries.
 pub fn bitmap_bytes(state: &TopicState) -> usize {
     let acks = state.cursors.values().map(|it| it.acks.bytes());
     let aborted = state.transactions.iter().map(|it| it.participant.bytes());
     acks.chain(aborted).sum()
 }
 
-/// The bytes of a record, and the state that they lack if the topic is large and packed.
+/// The encoded bytes of an idle topic's record. For a large topic that is still in memory, the
+/// unencoded state is held alongside.
 #[derive(Clone)]
 pub(super) enum Content {
     Encoded(Arc<[u8]>),

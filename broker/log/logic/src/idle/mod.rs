@@ -1,7 +1,9 @@
-//! The topics of a shard that nobody uses: a small record of each, by id and by name.
+//! The idle (unloaded) topics of a shard, each represented by a small record that is indexed by id
+//! and by name.
 //!
-//! The record of a *packed* topic has its encoded state. The log knows nothing of that. The state of a *stored* topic is
-//! in a [catalog](crate::catalog), and its record says where.
+//! The record of a *packed* topic contains its encoded state; packing is not recorded in the log.
+//! The state of a *stored* topic is in a [catalog](crate::catalog) file, and its record holds the
+//! location.
 
 mod by_id;
 pub mod large;
@@ -24,10 +26,10 @@ use crate::catalog::{Catalog, CatalogChange, CatalogJob, Load, Written};
 use crate::sorted::Tables;
 use crate::{Position, TopicId};
 
-/// A set of topics.
+/// A set of topic ids.
 pub type TopicIds = RoaringBitmap;
 
-/// Sums over all records.
+/// Running totals over all idle topic records.
 #[derive(Copy, Clone, Debug, Default)]
 struct Sums {
     topics: usize,
@@ -59,27 +61,30 @@ impl Sums {
     }
 }
 
-/// See the module. No change takes a time that grows with the number of topics.
+/// The idle (unloaded) topics of a shard, indexed by id and by name. The cost of an update does not
+/// grow with the number of topics.
 #[derive(Clone, Debug, Default)]
 pub struct IdleTopics {
     by_id: Snapshot,
     by_name: BTreeSet<IdleTopic>,
     sums: Sums,
-    /// The packed topics that have extents in the log.
+    /// The topics packed in memory that still have unsorted entries in the log.
     unsorted: TopicIds,
-    /// The other packed topics.
+    /// The topics packed in memory without unsorted entries, which can be stored in a catalog.
     storable: TopicIds,
-    /// The packed topics that are large.
+    /// The topics packed in memory that have large acknowledgment bitmaps.
     large: TopicIds,
-    /// Of the state that a replay is putting together.
+    /// The parts of a multi-record topic state that log replay has collected so far.
     pub(crate) parts: parts::Parts,
-    /// While a catalog is written and taken in: the topics whose records are no longer those that the job has seen.
+    /// Set while a catalog is being written and adopted: the topics whose records have changed
+    /// since the job took its snapshot.
     outdated: Option<TopicIds>,
-    /// The records that point into the newest catalog and are not taken in yet, in the order of their ids.
+    /// Records that point into the newest catalog and have not yet replaced the packed records,
+    /// sorted by topic id.
     arriving: Vec<IdleTopic>,
-    /// The catalogs with damage that has cost nothing yet.
+    /// The ids of catalogs with damage that has not caused data loss yet.
     flawed: BTreeSet<u64>,
-    /// How a start packs; `None` once it has ended.
+    /// Tracks the packing of topics during recovery. `None` once recovery has ended.
     start: Option<start::Progress>,
 }
 
@@ -93,88 +98,93 @@ impl PartialEq for IdleTopics {
 impl Eq for IdleTopics {}
 
 impl IdleTopics {
-    /// The number of topics.
+    /// Returns the number of idle topics.
     pub fn len(&self) -> usize {
         self.sums.topics
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no idle topics.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The number of packed topics.
+    /// Returns the number of idle topics whose state is packed in memory.
     pub fn packed(&self) -> usize {
         self.storable() + self.unsorted.len() as usize
     }
 
-    /// The number of stored topics.
+    /// Returns the number of idle topics whose state is stored in a catalog file.
     pub fn stored(&self) -> usize {
         self.len() - self.packed()
     }
 
-    /// The number of packed topics that a catalog can take.
+    /// Returns the number of packed topics that are eligible to be stored in a catalog.
     pub fn storable(&self) -> usize {
         self.storable.len() as usize
     }
 
-    /// Their part of [`Self::state_bytes`].
+    /// Returns the part of [`Self::state_bytes`] that belongs to topics eligible to be stored in a
+    /// catalog.
     pub fn storable_bytes(&self) -> usize {
         self.sums.storable_bytes
     }
 
-    /// The packed topics that have extents in the log. No other idle topic has any.
+    /// Returns the packed topics that have unsorted entries in the log. Topics stored in catalogs
+    /// never have any.
     pub fn unsorted(&self) -> &TopicIds {
         &self.unsorted
     }
 
-    /// The packed topics that are large.
+    /// Returns the packed topics that have large acknowledgment bitmaps.
     pub fn large(&self) -> &TopicIds {
         &self.large
     }
 
-    /// Whether a catalog can take one of those.
+    /// Returns whether any topic with large bitmaps is eligible to be stored in a catalog.
     pub fn has_large_storable(&self) -> bool {
         !self.large.is_disjoint(&self.storable)
     }
 
-    /// The packed topics.
+    /// Returns the ids of all topics whose state is packed in memory.
     pub fn packed_ids(&self) -> TopicIds {
         &self.storable | &self.unsorted
     }
 
-    /// Bytes of memory, about.
+    /// Returns the approximate memory use of all idle topics, in bytes.
     pub fn memory(&self) -> usize {
         self.sums.record_bytes + self.sums.state_bytes
     }
 
-    /// The memory of a packed topic, on average.
+    /// Returns the average memory use of a packed topic, in bytes.
     fn bytes_per_packed(&self) -> u64 {
         let record = self.sums.record_bytes / self.len().max(1);
         (record + self.sums.state_bytes / self.packed().max(1)) as u64
     }
 
-    /// The part of [`Self::memory`] that a checkpoint copies: the states and the names of packed topics.
+    /// Returns the part of [`Self::memory`] that a checkpoint copies: the states and names of
+    /// packed topics.
     pub fn state_bytes(&self) -> usize {
         self.sums.state_bytes + self.sums.packed_name_bytes
     }
 
-    /// Bytes of that copy, which is about twice as large.
+    /// Returns the size in bytes of the packed topics in a checkpoint, which is about twice
+    /// `state_bytes`.
     pub fn checkpoint_bytes(&self) -> usize {
         self.sums.checkpoint_bytes
     }
 
-    /// The number of their durable subscriptions.
+    /// Returns the total number of durable subscriptions of the idle topics.
     pub fn subscriptions(&self) -> usize {
         self.sums.subscriptions
     }
 
-    /// The number of their extents.
+    /// Returns the total number of extents (index items for unsorted entries) of the idle topics.
     pub fn extents(&self) -> usize {
         self.sums.extents
     }
 
-    /// The sum of their [`Ledgers::sorted_bytes`](crate::Ledgers::sorted_bytes).
+    /// Returns the sum of [`Ledgers::sorted_bytes`](crate::Ledgers::sorted_bytes) over all idle
+    /// topics.
     pub fn sorted_bytes(&self) -> u64 {
         self.sums.sorted_bytes as u64
     }
@@ -190,22 +200,22 @@ impl IdleTopics {
         self.names_from(name).next().filter(|it| it.name() == name)
     }
 
-    /// The topics from an id on, in the order of their ids.
+    /// Iterates in id order over the idle topics, starting at `id`.
     pub fn ids_from(&self, id: TopicId) -> impl Iterator<Item = &IdleTopic> {
         self.by_id.from(id)
     }
 
-    /// The topics from a name on, in the order of their names.
+    /// Iterates in name order over the idle topics, starting at `name`.
     pub fn names_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a IdleTopic> + use<'a> {
         self.by_name.range(IdleTopic::before(name)..)
     }
 
-    /// The records as they are now, at the cost of a pointer for every 4,096 ids.
+    /// Returns a snapshot of the idle topic records. It costs one pointer copy per 4,096 topic ids.
     pub fn snapshot(&self) -> Snapshot {
         self.by_id.clone()
     }
 
-    /// Adds a record, or replaces that of the same topic.
+    /// Inserts an idle topic's record, replacing any existing record of that topic.
     pub fn insert(&mut self, topic: IdleTopic) {
         if let Some(old) = self.insert_by_id(topic.clone()).filter(|old| *old != topic) {
             self.by_name.remove(&old);
@@ -230,7 +240,7 @@ impl IdleTopics {
         old
     }
 
-    /// Removes a record.
+    /// Removes and returns the record of an idle topic.
     pub fn remove(&mut self, id: TopicId) -> Option<IdleTopic> {
         let topic = self.by_id.remove(id)?;
         self.by_name.remove(&topic);
@@ -248,7 +258,8 @@ impl IdleTopics {
         }
     }
 
-    /// [`Ledgers::sort_through`](crate::Ledgers::sort_through) of a topic, if it is idle.
+    /// Applies [`Ledgers::sort_through`](crate::Ledgers::sort_through) to topic `id` if it is idle.
+    /// Returns the number of extents removed from memory.
     pub fn sort_through(&mut self, id: TopicId, through: Position, sort: u64) -> usize {
         let topic = self.get(id).filter(|_| self.unsorted.contains(id));
         let Some((mut state, since)) = topic.and_then(|it| Some((it.state()?, it.since()))) else {
@@ -259,7 +270,8 @@ impl IdleTopics {
         dropped
     }
 
-    /// A job that stores packed topics, and may merge any of `catalogs`. [`Self::adopt`] or [`Self::abandon`] ends it.
+    /// Creates a job that writes packed topics into a new catalog, and may merge any of `catalogs`
+    /// into it. Finish it with [`Self::adopt`] or [`Self::abandon`].
     pub fn begin_catalog(&mut self, catalogs: Vec<Catalog>) -> CatalogJob {
         self.outdated = Some(TopicIds::new());
         CatalogJob {
@@ -271,28 +283,31 @@ impl IdleTopics {
         }
     }
 
-    /// A read has found one part of a catalog damaged, and has used another. The next job writes it anew.
+    /// Records that a read found part of a catalog damaged and used the redundant copy. The next
+    /// catalog job rewrites the catalog.
     pub fn note_flaw(&mut self, catalog: u64) {
         self.flawed.insert(catalog);
     }
 
-    /// Whether that was noted of a catalog.
+    /// Returns whether damage has been recorded for the catalog.
     pub fn is_flawed(&self, catalog: u64) -> bool {
         self.flawed.contains(&catalog)
     }
 
-    /// A catalog is gone. True if a flaw was noted of it.
+    /// Clears the damage flag of a removed catalog. Returns true if damage had been recorded for
+    /// it.
     pub fn take_flaw(&mut self, catalog: u64) -> bool {
         self.flawed.remove(&catalog)
     }
 
-    /// The job has written nothing.
+    /// Discards the state of a catalog job that has written nothing.
     pub fn abandon(&mut self) {
         (self.outdated, self.arriving) = (None, Vec::new());
     }
 
-    /// The change for the log, without the topics that were used while the job ran. The others count as stored from that
-    /// record on, and [`Self::take_in_next`] replaces their records.
+    /// Accepts the result of a catalog job and returns the change to append to the log, excluding
+    /// topics that were used while the job ran. The other topics count as stored from that log
+    /// record on, and [`Self::take_in_next`] replaces their in-memory records.
     pub fn adopt(&mut self, written: Written) -> CatalogChange {
         let mut change = written.change;
         if let Some((catalog, outdated)) = change.added.as_mut().zip(self.outdated.as_ref()) {
@@ -303,17 +318,19 @@ impl IdleTopics {
         change
     }
 
-    /// Whether records lag behind the log, so that no checkpoint and no other catalog may begin.
+    /// Returns whether in-memory records still need to be switched to the newest catalog. No
+    /// checkpoint or catalog job may start until they are.
     pub fn is_adopting(&self) -> bool {
         !self.arriving.is_empty()
     }
 
-    /// The topic whose record is taken in next.
+    /// Returns the next topic whose record will be switched to the newest catalog.
     pub fn next_arriving(&self) -> Option<TopicId> {
         self.arriving.last().map(IdleTopic::id)
     }
 
-    /// Takes in one record of the adopted catalog. False if none was left.
+    /// Switches one topic's record to the newly adopted catalog. Returns false if no record was
+    /// left to switch.
     pub fn take_in_next(&mut self) -> bool {
         let Some(topic) = self.arriving.pop() else {
             return false;
@@ -331,7 +348,7 @@ impl IdleTopics {
         true
     }
 
-    /// Takes in the record of one topic of the adopted catalog ahead of its turn.
+    /// Switches the record of topic `id` to the newly adopted catalog immediately, out of order.
     pub fn take_in(&mut self, id: TopicId) {
         if let Ok(at) = self.arriving.binary_search_by_key(&id, IdleTopic::id)
             && let Some(topic) = self.arriving.get(at).cloned()
@@ -341,13 +358,14 @@ impl IdleTopics {
         }
     }
 
-    /// The memory of the largest packed topic's bitmaps.
+    /// Returns the memory in bytes used by the bitmaps of the largest packed topic.
     pub fn largest_bytes(&self) -> usize {
         let large = self.large.iter().filter_map(|id| self.get(id));
         large.map(IdleTopic::large_bytes).max().unwrap_or(0)
     }
 
-    /// The read of a stored topic's state; `None` for any other topic.
+    /// Returns a request to read a topic's state from its catalog, or `None` if the topic is not
+    /// stored in one.
     pub fn load(&self, id: TopicId, tables: &Tables) -> Option<Load> {
         let known = self.get(id).filter(|it| it.is_stored())?;
         let newer = self.arriving.binary_search_by_key(&id, IdleTopic::id).ok();

@@ -1,40 +1,44 @@
-//! A long state returns to the log in several [`Record::TopicLoaded`](crate::Record::TopicLoaded), each with a part:
+//! When a topic with a long state is loaded, the state is written back to the log as several
+//! [`Record::TopicLoaded`](crate::Record::TopicLoaded) records, each holding one part:
 //!
 //! ```text
 //! part   0xffffffff, which is no topic's id | offset u32 | length of the state u32 | bytes
 //! ```
-//! The topic stays stored until the last one. A shard writes the parts of one state at a time, and begins again after a
-//! start or the cut of a checkpoint. So a replay always meets the first part.
+//! The topic counts as stored in its catalog until the last part. A shard writes the parts of one
+//! state at a time, and restarts from the first part after a broker restart or a checkpoint. Log
+//! replay therefore always sees the first part.
 
 use std::borrow::Cow;
 
 use crate::Malformed;
 use crate::block::u32_at;
 
-/// Bytes of a state that a turn appends to the log. The rest follows in later turns.
+/// Maximum bytes of a topic's state appended to the log per event loop iteration. The rest follows
+/// in later iterations.
 pub const PART_BYTES: usize = 128 << 10;
 const MARK: [u8; 4] = [u8::MAX; 4];
 
-/// The part of an encoded state that begins at `offset`.
+/// Returns the record payload for the part of an encoded state that begins at `offset`.
 pub fn part_at(state: &[u8], offset: usize) -> Vec<u8> {
     let bytes = state.get(offset..state.len().min(offset + PART_BYTES));
     let [offset, len] = [offset, state.len()].map(|it| (it as u32).to_le_bytes());
     [MARK.as_slice(), &offset, &len, bytes.unwrap_or_default()].concat()
 }
 
-/// The offset, the bytes, and whether they are the last. `None` for a whole state.
+/// Parses a part into its offset, its bytes, and whether it is the last part. Returns `None` if the
+/// payload is a complete state.
 fn split(payload: &[u8]) -> Option<(usize, &[u8], bool)> {
     let (head, bytes) = payload.strip_prefix(&MARK)?.split_at_checked(8)?;
     let (offset, len) = (u32_at(head, 0) as usize, u32_at(head, 4) as usize);
     Some((offset, bytes, offset + bytes.len() >= len))
 }
 
-/// Whether the payload of a record is a part after which more follow.
+/// Returns whether a record's payload is a part of a topic state other than the last part.
 pub fn is_unfinished(payload: &[u8]) -> bool {
     matches!(split(payload), Some((_, _, false)))
 }
 
-/// The parts that a replay has met.
+/// The parts of a topic's state that log replay has collected so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Parts(Vec<u8>);
 
@@ -44,7 +48,8 @@ impl Parts {
         split(payload).is_none_or(|(offset, _, is_last)| is_last && offset == self.0.len())
     }
 
-    /// Takes the payload of a record, and returns the state once it is whole.
+    /// Adds the payload of a `TopicLoaded` record, and returns the topic's state once it is
+    /// complete.
     pub(super) fn add<'a>(
         &mut self,
         payload: &'a [u8],

@@ -1,4 +1,5 @@
-//! Idle topics in recovery: packing while the log is replayed, and reading the catalogs afterwards.
+//! Handles idle topics during recovery: packs topics to save memory while the log is replayed, and
+//! reads the catalogs afterwards.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -13,32 +14,37 @@ use crate::sorted::Disk;
 use crate::wal::WalError;
 use crate::{Damage, Malformed, Record, ShardState, TopicId, TopicState};
 
-/// Bytes of the topics that a start leaves unpacked in all shards together. A core loads those of a shard in one turn.
+/// Maximum memory in bytes of the topics that recovery leaves unpacked, across all shards. A core
+/// loads a shard's unpacked topics in one event loop iteration.
 const UNPACKED_MAX: usize = 16 << 20;
-/// The same for one shard, if clients wait for that turn.
+/// Maximum memory in bytes of one shard's unpacked topics if its core is already serving clients,
+/// who wait while those topics are loaded.
 const UNPACKED_PER_TURN: usize = 1 << 20;
-/// Shards that are replayed at the same time, about.
+/// Estimated number of shards that are replayed concurrently.
 const REPLAYS: usize = 8;
 
-/// How much of a shard's topics a start leaves unpacked, by their [weight](super::weight) in bytes.
+/// Memory limits for the topics that recovery leaves unpacked in one shard, by their estimated size
+/// ([weight](super::weight)) in bytes.
 #[derive(Copy, Clone, Debug)]
 pub struct Packing {
-    /// At its end, as loaded topics.
+    /// The limit at the end of recovery. The topics within it become loaded topics.
     pub keep: usize,
-    /// While it replays, if records keep coming for topics that it has packed.
+    /// The higher limit allowed during replay, if records keep arriving for topics that were
+    /// already packed.
     pub most: usize,
 }
 
 impl Packing {
-    /// Nothing is packed.
+    /// No limit: recovery packs no topics.
     pub const NONE: Self = Self {
         keep: usize::MAX,
         most: usize::MAX,
     };
-    /// Each topic is packed when a record of another one comes.
+    /// A limit of zero: each topic is packed as soon as a record for another topic is replayed.
     pub const ALL: Self = Self { keep: 0, most: 0 };
 
-    /// For one of so many shards in a broker with this limit of memory, bytes.
+    /// Returns the limits for one of `shards` shards in a broker with a memory limit of
+    /// `memory_limit` bytes.
     pub fn within(memory_limit: u64, shards: u32) -> Self {
         let shards = shards.max(1) as usize;
         let limit = usize::try_from(memory_limit).unwrap_or(usize::MAX);
@@ -48,7 +54,7 @@ impl Packing {
         }
     }
 
-    /// For a shard whose core serves other shards already.
+    /// Lowers the limits for a shard whose core is already serving other shards.
     #[must_use]
     pub fn beside_clients(mut self) -> Self {
         self.keep = self.keep.min(UNPACKED_PER_TURN);
@@ -59,14 +65,16 @@ impl Packing {
 #[derive(Clone, Debug)]
 pub(super) struct Progress {
     packing: Packing,
-    /// The weight of each unpacked topic. One that could not be packed has none.
+    /// The estimated memory in bytes of each unpacked topic. Topics that could not be packed are
+    /// omitted.
     weights: BTreeMap<TopicId, usize>,
-    /// Their sum, and what is allowed of it at present.
+    /// The sum of `weights`, and (`limit`) its current maximum.
     bytes: usize,
     limit: usize,
-    /// Topics are packed in the order of their ids, round and round. This one is next.
+    /// The next topic id to pack. Topics are packed round-robin in id order.
     next: TopicId,
-    /// See [`IdleTopics::verify_packing`].
+    /// Whether a state is packed only after checking that it can be decoded; see
+    /// [`IdleTopics::verify_packing`].
     verifies: bool,
 }
 
@@ -75,7 +83,8 @@ impl Progress {
         self.bytes -= self.weights.remove(&id).unwrap_or(0);
     }
 
-    /// Takes the next topic to pack, if the unpacked ones weigh too much.
+    /// Returns the next topic to pack, other than `in_use`, if the unpacked topics exceed the
+    /// memory limit.
     fn take_excess(&mut self, in_use: TopicId) -> Option<TopicId> {
         if self.bytes <= self.limit {
             return None;
@@ -104,8 +113,8 @@ impl IdleTopics {
         }
     }
 
-    /// From now on a replay packs a state only if it can be decoded. One with implied entries may be invalid until a
-    /// repair has counted its bytes.
+    /// Makes log replay pack a topic's state only if it can be decoded again. A state with entries
+    /// inferred from a damaged log may be invalid until a repair has recounted its bytes.
     pub(crate) fn verify_packing(&mut self) {
         self.start.iter_mut().for_each(|it| it.verifies = true);
     }
@@ -118,23 +127,25 @@ fn is_decodable(state: &TopicState) -> bool {
 }
 
 impl ShardState {
-    /// The number of all topics.
+    /// Returns the total number of topics, whether unpacked, packed or stored in a catalog.
     pub fn topic_count(&self) -> usize {
         self.topics.len() + self.idle.packed() + self.tables.stored()
     }
 
-    /// Whether the topic exists in any form.
+    /// Returns whether the topic exists, whether unpacked, packed or stored in a catalog.
     pub fn has_topic(&self, id: TopicId) -> bool {
         self.topics.contains_key(&id) || self.idle.get(id).is_some() || self.tables.is_stored(id)
     }
 
-    /// The names of all topics, once the directories are read.
+    /// Iterates over the names of all topics. Complete only after the catalog directories have been
+    /// read.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let names = self.topics.values().map(|it| it.name.as_str());
         names.chain(self.idle.names_from("").map(IdleTopic::name))
     }
 
-    /// The highest id of any topic's ledger, once the directories are read; -1 if there is none.
+    /// Returns the highest ledger id of any topic, or -1 if there is none. Complete only after the
+    /// catalog directories have been read.
     pub fn last_ledger(&self) -> i64 {
         let ids = self
             .topics
@@ -144,7 +155,8 @@ impl ShardState {
             .fold(-1, i64::max)
     }
 
-    /// The block of each extent of any topic.
+    /// Iterates over the numbers of the blocks that hold unsorted entries, once per extent of each
+    /// topic.
     pub fn unsorted_blocks(&self) -> impl Iterator<Item = u64> {
         fn blocks(state: &TopicState) -> impl Iterator<Item = u64> {
             let extents = state.ledgers.unsorted().flat_map(|it| it.extents.iter());
@@ -159,10 +171,12 @@ impl ShardState {
         self.topics.values().flat_map(blocks).chain(packed)
     }
 
-    /// The last step of a start: makes the records of the stored topics, and packs what the replay has left.
+    /// Finishes recovery: packs the remaining topics, and reads the catalog directories to create
+    /// the records of the stored topics.
     ///
     /// # Errors
-    /// Those of the disk. `Corrupt` if a catalog has lost even the name of a topic: a client could create it anew.
+    /// Returns any disk error. Returns `Corrupt` if a catalog has lost even a topic's name, because
+    /// a client could then recreate that topic.
     pub async fn read_directories(&mut self, disk: &impl Disk) -> Result<(), WalError> {
         self.end_replay();
         let mut stored = Vec::new();
@@ -184,16 +198,17 @@ impl ShardState {
                 stored.push(topic);
             }
         }
-        // Each directory is in order, so this only merges them.
+        // Each directory is already sorted by name, so building the set only merges them.
         stored.extend(std::mem::take(&mut self.idle.by_name));
         self.idle.by_name = stored.into_iter().collect();
         Ok(())
     }
 
-    /// For tools: puts all topics into [`Self::topics`], and drops the catalogs. Returns those whose state is lost.
+    /// Loads all idle topics into [`Self::topics`] and drops the catalogs, for offline tools.
+    /// Returns the topics whose state is lost.
     ///
     /// # Errors
-    /// Those of the disk that are no damage.
+    /// Returns disk errors that do not indicate damage.
     pub async fn load_all(&mut self, disk: &impl Disk) -> Result<Vec<Lost>, WalError> {
         let mut lost = Vec::new();
         for catalog in self.tables.catalog_list() {
@@ -207,7 +222,7 @@ impl ShardState {
         Ok(lost)
     }
 
-    /// Packs all topics but the newest that fit into [`Packing::keep`].
+    /// Packs all topics except the newest ones that fit within [`Packing::keep`].
     pub(crate) fn end_replay(&mut self) {
         if let Some(mut room) = self.idle.start.as_ref().map(|it| it.packing.keep) {
             let weights = self.topics.values().map(|it| (it.id, loaded_bytes(it)));
@@ -221,7 +236,8 @@ impl ShardState {
         (self.idle.start, self.idle.parts) = (None, Parts::default());
     }
 
-    /// Packs a topic if it can. Packing a large one saves nothing until it is stored, and the engine decides about that.
+    /// Packs a topic if possible. A topic with large bitmaps is left to the engine, because packing
+    /// it saves nothing until it is stored in a catalog.
     fn pack(&mut self, id: TopicId) {
         let verifies = self.idle.start.as_ref().is_some_and(|it| it.verifies);
         let state = self
@@ -246,7 +262,8 @@ impl ShardState {
         }
     }
 
-    /// Counts an unpacked topic with its present weight, and packs others to make room.
+    /// Updates the estimated memory of an unpacked topic, and packs other topics if the limit is
+    /// exceeded.
     pub(crate) fn weigh(&mut self, id: TopicId) {
         if let Some((start, state)) = self.idle.start.as_mut().zip(self.topics.get(&id)) {
             let bytes = unpacked_bytes(state);
@@ -255,7 +272,8 @@ impl ShardState {
         }
     }
 
-    /// [`Self::weigh`] after a record, in a time that does not grow with the topic.
+    /// Like [`Self::weigh`], but only adds the growth caused by `record`, so the cost does not
+    /// depend on the topic's size.
     pub(crate) fn weigh_record(&mut self, record: &Record<'_>) {
         let (id, bytes) = (record.topic(), growth(record));
         let may_end_transaction = matches!(record, Record::Transaction { .. });
@@ -276,7 +294,7 @@ impl ShardState {
         }
     }
 
-    /// Adds a topic that does not exist in any form.
+    /// Adds a new topic. The topic must not already exist, whether unpacked, packed or stored.
     pub(crate) fn add(&mut self, state: TopicState) {
         let id = state.id;
         let before = self.topics.insert(id, state);
@@ -284,13 +302,14 @@ impl ShardState {
         self.weigh(id);
     }
 
-    /// The state of a topic that is not stored.
+    /// Returns a topic's state, unpacking a copy if necessary. Returns `None` if the topic is
+    /// unknown or stored in a catalog.
     pub(crate) fn topic(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         let unpacked = self.topics.get(&id).map(Cow::Borrowed);
         unpacked.or_else(|| self.idle.get(id)?.state().map(Cow::Owned))
     }
 
-    /// The same to be changed: a packed topic is put into [`Self::topics`].
+    /// Returns a topic's state for modification, first moving a packed topic into [`Self::topics`].
     pub(crate) fn topic_mut(&mut self, id: TopicId) -> Option<&mut TopicState> {
         if !self.topics.contains_key(&id) {
             let state = self.idle.get(id)?.state()?;
@@ -304,7 +323,7 @@ impl ShardState {
         self.topics.get_mut(&id)
     }
 
-    /// The topics that are not stored.
+    /// Returns the ids of all topics that are not stored in a catalog.
     pub(crate) fn ids(&self) -> TopicIds {
         self.idle.packed_ids() | TopicIds::from_iter(self.topics.keys())
     }
@@ -317,7 +336,7 @@ impl ShardState {
         }
     }
 
-    /// Removes a topic in whatever form it has.
+    /// Removes a topic, whether it is unpacked, packed or stored in a catalog.
     pub(crate) fn forget(&mut self, id: TopicId) {
         self.drop_state(id);
         self.tables.supersede(id);

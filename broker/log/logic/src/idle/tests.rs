@@ -32,7 +32,8 @@ proptest! {
         let shard = run(&ops).state;
         let len = |topic: Option<&TopicState>| checkpoint::encode_as(Format::NEWEST, u64::MAX, shard.next_topic, &shard.tables, topic).len();
         for state in shard.topics.values() {
-            // A packed state without redelivery counts lacks their empty lists.
+            // A packed state without redelivery counts omits the empty count lists, which take 4
+            // bytes per cursor.
             let lists = usize::from(state.packed_version() < checkpoint::VERSION) * 4 * state.cursors.len();
             prop_assert_eq!(IdleTopic::of(state, 0).checkpoint_bytes() + lists, len(Some(state)) - len(None));
         }

@@ -1,4 +1,4 @@
-//! The record of an idle topic, in one allocation.
+//! The in-memory record of an idle (unloaded) topic, encoded in a single allocation.
 //!
 //! ```text
 //! key     id u32 | length u16 | name
@@ -25,15 +25,18 @@ use crate::fields::{Reader, put_u32, put_varint, take_varint};
 use crate::summary::{Summary, summed_ranges};
 use crate::{Malformed, Position, TopicId, TopicState};
 
-/// Bytes of a state that is packed, without its bitmaps. A larger topic stays as it is, since packing takes one turn.
+/// Maximum size in bytes of a topic state that can be packed, excluding its bitmaps. A larger topic
+/// stays loaded, because packing must finish within one event loop iteration.
 const STATE_MAX: usize = 256 << 10;
-/// What a record takes of memory beside its name and state, with its allocation and both indexes, about.
+/// Approximate memory overhead of an idle topic's record in bytes, including its allocation and
+/// both indexes but not its name and state.
 const RECORD_BYTES: usize = 120;
 const NAME_AT: usize = 6;
-/// What a checkpoint has before a topic's name: a mark, the id and the length.
+/// Number of bytes that precede a topic's name in a checkpoint: a marker, the id and the name's
+/// length.
 const CHECKPOINT_KEY_BYTES: usize = 9;
 
-/// What the log needs to know of an idle topic.
+/// The values of an idle topic that the log can read without decoding the topic's state.
 pub(crate) struct Facts {
     pub(crate) first: Option<Position>,
     pub(super) last_ledger: i64,
@@ -70,21 +73,22 @@ impl Facts {
     }
 }
 
-/// Where a stored state is.
+/// The location of a topic's state in a catalog file.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Place {
     pub(crate) catalog: u64,
-    /// Its frame among the catalog's states, bytes.
+    /// Offset and length of the state's frame in the catalog's states section, in bytes.
     pub(crate) offset: u32,
     pub(crate) len: u32,
 }
 
-/// An idle topic. Records compare by name and id alone.
+/// The compact record of an idle (unloaded) topic. Records are compared by name and id only.
 #[derive(Clone)]
 pub struct IdleTopic(Content);
 
 impl IdleTopic {
-    /// The record with the packed state; `since` is the caller's. `None` if the topic has to stay in use, or is too large.
+    /// Encodes a topic's state into a compact record. `since` is an opaque value for the caller.
+    /// Returns `None` if the topic must stay loaded or is too large.
     pub fn pack(state: &TopicState, since: u32) -> Option<Self> {
         let fits = state.name.len() < usize::from(u16::MAX)
             && estimate(state) <= STATE_MAX
@@ -93,7 +97,7 @@ impl IdleTopic {
         topic.filter(|it| it.weight() <= STATE_MAX)
     }
 
-    /// [`Self::pack`] of a state that was packed before.
+    /// Like [`Self::pack`], but without the eligibility checks, for a state that was packed before.
     pub(crate) fn of(state: &TopicState, since: u32) -> Self {
         let (mut out, mut part) = (Vec::with_capacity(512), Vec::with_capacity(512));
         put_u32(&mut out, state.id);
@@ -119,7 +123,7 @@ impl IdleTopic {
         packed
     }
 
-    /// A bound for searches: before all records with this name or a later one.
+    /// Returns a search key that sorts before all records whose name is `name` or greater.
     pub(super) fn before(name: &str) -> Self {
         let mut out = Vec::with_capacity(NAME_AT + name.len());
         put_u32(&mut out, 0);
@@ -127,7 +131,7 @@ impl IdleTopic {
         Self(out.into())
     }
 
-    /// The record that a catalog's directory has.
+    /// Creates a record from its bytes in a catalog's directory.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
         Self(bytes.into())
     }
@@ -136,7 +140,7 @@ impl IdleTopic {
         &self.0
     }
 
-    /// The record of the same topic with its state at `place`.
+    /// Returns a record for the same topic that points to its state at `place` in a catalog.
     pub(crate) fn stored_at(&self, place: Place, since: u32) -> Self {
         let head = self.0.get(..self.0.len() - self.fields().1.len());
         let mut out = Vec::with_capacity(256);
@@ -152,7 +156,7 @@ impl IdleTopic {
         Self(out.into())
     }
 
-    /// The topic's number.
+    /// Returns the topic's id.
     #[inline]
     pub fn id(&self) -> TopicId {
         u32_at(&self.0, 0)
@@ -163,7 +167,7 @@ impl IdleTopic {
         std::str::from_utf8(split_key(&self.0).0).unwrap_or_default()
     }
 
-    /// The facts, and what follows them.
+    /// Returns the record's encoded facts section, and the bytes that follow it.
     fn fields(&self) -> (&[u8], &[u8]) {
         split_short(split_key(&self.0).1)
     }
@@ -172,7 +176,8 @@ impl IdleTopic {
         Facts::take(&mut self.fields().0)
     }
 
-    /// What checks and metrics need to know.
+    /// Returns the topic's summary, which periodic checks and metrics use without loading the
+    /// topic.
     pub fn summary(&self) -> Summary {
         let mut bytes = self.fields().0;
         Facts::take(&mut bytes);
@@ -182,7 +187,8 @@ impl IdleTopic {
         })
     }
 
-    /// The memory of its bitmaps when it is not stored; 0 unless it is large.
+    /// Returns the memory in bytes that the topic's bitmaps use when in memory, or 0 if the topic
+    /// does not count as large.
     pub fn large_bytes(&self) -> usize {
         let mut bytes = self.fields().0;
         Facts::take(&mut bytes);
@@ -190,12 +196,14 @@ impl IdleTopic {
         take_varint(&mut bytes).unwrap_or(0) as usize
     }
 
-    /// Whether it is large and packed.
+    /// Returns whether the record holds its state unencoded, which is the case for a packed topic
+    /// with large bitmaps.
     pub fn shares_state(&self) -> bool {
         self.0.large().is_some()
     }
 
-    /// The memory of a packed state.
+    /// Returns the memory in bytes used by the packed state, or `None` if the state is stored in a
+    /// catalog.
     pub(crate) fn packed_bytes(&self) -> Option<usize> {
         match self.0.large() {
             Some(state) => Some(estimate(state) + self.large_bytes()),
@@ -203,18 +211,18 @@ impl IdleTopic {
         }
     }
 
-    /// The id of its newest ledger; -1 if it has none.
+    /// Returns the id of the topic's newest ledger, or -1 if it has none.
     pub fn last_ledger(&self) -> i64 {
         self.facts().last_ledger
     }
 
-    /// As given to [`Self::pack`]; 0 after a start.
+    /// Returns the `since` value that was passed to [`Self::pack`], or 0 after a restart.
     pub fn since(&self) -> u32 {
         let [since] = numbers(&mut self.fields().1);
         since as u32
     }
 
-    /// Whether its state has to be read from a catalog.
+    /// Returns whether the topic's state must be read from a catalog file.
     pub fn is_stored(&self) -> bool {
         self.packed().is_none()
     }
@@ -234,29 +242,32 @@ impl IdleTopic {
         })
     }
 
-    /// Its bytes, with which the time to unpack it grows.
+    /// Returns the record's size in bytes, as a measure of the time needed to unpack it.
     pub fn weight(&self) -> usize {
         self.0.len() + self.0.large().map_or(0, estimate)
     }
 
-    /// An estimate of [`loaded_bytes`](super::weight::loaded_bytes) that needs no state.
+    /// Estimates [`loaded_bytes`](super::weight::loaded_bytes) without decoding the topic's state.
     pub fn loaded_bytes(&self) -> usize {
         let stored = |place: Place| (place.len as usize).saturating_sub(self.large_bytes());
         let encoded = self.place().map_or(self.weight(), stored).min(STATE_MAX);
         TOPIC_BYTES + SUBSCRIPTION_BYTES * self.facts().subscriptions + 2 * encoded
     }
 
-    /// Bytes of memory without a packed state, about. They depend on the name alone.
+    /// Returns the record's approximate memory in bytes, excluding any packed state. The result
+    /// depends only on the name.
     pub fn record_bytes(&self) -> usize {
         RECORD_BYTES + split_key(&self.0).0.len()
     }
 
-    /// Its part of [`IdleTopics::state_bytes`](super::IdleTopics::state_bytes).
+    /// Returns this topic's contribution to
+    /// [`IdleTopics::state_bytes`](super::IdleTopics::state_bytes).
     pub fn state_bytes(&self) -> usize {
         self.packed_bytes().map_or(0, |it| it + self.name().len())
     }
 
-    /// Its bytes in a checkpoint, which has all zeros of a state; 0 if it is stored. For a large topic, an estimate.
+    /// Returns the topic's size in a checkpoint, where runs of zeros are not compressed. Returns 0
+    /// if the topic is stored in a catalog, and an estimate for a large topic.
     pub(super) fn checkpoint_bytes(&self) -> usize {
         let Some((_version, squeezed)) = self.packed().and_then(<[u8]>::split_first) else {
             return 0;
@@ -267,7 +278,7 @@ impl IdleTopic {
         }
     }
 
-    /// A copy of its state; `None` if it is stored.
+    /// Returns a decoded copy of the topic's state, or `None` if the state is stored in a catalog.
     pub fn state(&self) -> Option<TopicState> {
         if let Some(state) = self.0.large() {
             return Some(state.clone());
@@ -277,8 +288,9 @@ impl IdleTopic {
             .ok()
     }
 
-    /// Its state as a catalog and [`Record::TopicLoaded`](crate::Record::TopicLoaded) have it; `None` if it is stored.
-    /// For a large topic this takes longer than a turn.
+    /// Returns the topic's state as encoded in a catalog or a
+    /// [`Record::TopicLoaded`](crate::Record::TopicLoaded), or `None` if it is stored in a catalog.
+    /// For a large topic this is too slow to run in the event loop.
     pub fn encoded_state(&self) -> Option<Vec<u8>> {
         let key = self.0.get(..NAME_AT + split_key(&self.0).0.len())?;
         let mut out = [key, self.packed()?].concat();
@@ -319,7 +331,8 @@ impl fmt::Debug for IdleTopic {
     }
 }
 
-/// Bytes of a topic in a checkpoint, about, without the bitmaps. A range that the summary visits counts as four.
+/// Estimates a topic's size in a checkpoint in bytes, excluding its bitmaps. Each acknowledged
+/// range that the summary must visit counts as four bytes.
 fn estimate(state: &TopicState) -> usize {
     let cursors = state.cursors.values().map(|it| {
         let texts = it
@@ -335,7 +348,7 @@ fn estimate(state: &TopicState) -> usize {
         + 48 * state.sequences.len()
 }
 
-/// Appends what [`decode_state`] reads.
+/// Appends the encoded state of a topic to `out`. This is the inverse of [`decode_state`].
 pub(crate) fn encode_state(out: &mut Vec<u8>, state: &TopicState) {
     put_u32(out, state.id);
     put_short(out, state.name.as_bytes());
@@ -345,7 +358,7 @@ pub(crate) fn encode_state(out: &mut Vec<u8>, state: &TopicState) {
     squeeze(&plain, out);
 }
 
-/// Reads an [`IdleTopic::encoded_state`].
+/// Decodes the output of [`IdleTopic::encoded_state`].
 pub(crate) fn decode_state(bytes: &[u8]) -> Result<TopicState, Malformed> {
     let (name, body) = split_key(bytes);
     let name = std::str::from_utf8(name).map_err(|_| Malformed::NotText)?;
@@ -373,7 +386,8 @@ fn decode_body(id: TopicId, name: &str, body: &[u8]) -> Result<TopicState, Malfo
     r.end().map(|()| state)
 }
 
-/// Most bytes of a checkpoint are the high zeros of small numbers.
+/// Run-length encodes the zero bytes in `plain`. Most bytes of a checkpoint are the high zero bytes
+/// of small numbers.
 fn squeeze(plain: &[u8], out: &mut Vec<u8>) {
     let mut in_run = false;
     for byte in plain {
@@ -386,7 +400,8 @@ fn squeeze(plain: &[u8], out: &mut Vec<u8>) {
     }
 }
 
-/// The length of what [`squeeze`] was given. No run is empty, so each zero begins one.
+/// Returns the original length of data compressed by [`squeeze`]. No run has length 0, so every
+/// zero byte starts a run.
 fn plain_len(squeezed: &[u8]) -> usize {
     let pairs = squeezed.iter().zip(squeezed.iter().skip(1));
     let runs = pairs.filter(|(byte, _)| **byte == 0);
@@ -405,7 +420,7 @@ fn put_short(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// A field with a length of 16 bits, and what follows it.
+/// Splits off a field with a 16-bit length prefix, and returns the field and the remaining bytes.
 #[inline]
 fn split_short(bytes: &[u8]) -> (&[u8], &[u8]) {
     let field = bytes.split_first_chunk();
@@ -414,7 +429,7 @@ fn split_short(bytes: &[u8]) -> (&[u8], &[u8]) {
     field.unwrap_or_default()
 }
 
-/// The name, and what follows it.
+/// Returns the topic name from an encoded record or state, and the bytes that follow it.
 #[inline]
 fn split_key(bytes: &[u8]) -> (&[u8], &[u8]) {
     split_short(bytes.get(4..).unwrap_or_default())

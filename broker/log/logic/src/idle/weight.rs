@@ -1,25 +1,28 @@
-//! The memory that a topic takes when it is not packed, about. Starts, loads and unloads are budgeted by it.
+//! Estimates the memory (weight) of an unpacked topic, which is used to budget recovery and the
+//! loading and unloading of topics.
 //!
-//! Extents and [large](super::large) bitmaps do not count: packing does not shrink them, and they have their own bounds.
+//! Extents and [large](super::large) bitmaps are not counted, because packing does not shrink them
+//! and they have their own limits.
 
 use super::large::{LARGE_BYTES, bitmap_bytes};
 use crate::{CursorState, Record, TopicState};
 
-/// A loaded topic without subscriptions and texts.
+/// Estimated memory of a loaded topic in bytes, excluding subscriptions and strings.
 pub const TOPIC_BYTES: usize = 3072;
-/// A subscription of a loaded topic, without its texts.
+/// Estimated memory of a loaded topic's subscription in bytes, excluding strings.
 pub const SUBSCRIPTION_BYTES: usize = 1408;
-/// The part of that which is in the [`TopicState`].
+/// The part of `SUBSCRIPTION_BYTES` that is held in the [`TopicState`].
 const CURSOR_BYTES: usize = 384;
-/// A ledger, a property or a producer of deduplication, without its texts.
+/// Estimated memory in bytes of a ledger, a property or a producer's deduplication state, excluding
+/// strings.
 const ITEM_BYTES: usize = 128;
 
-/// The memory of a topic in the engine.
+/// Returns the estimated memory in bytes of a topic that is loaded in the engine.
 pub fn loaded_bytes(state: &TopicState) -> usize {
     unpacked_bytes(state) + (SUBSCRIPTION_BYTES - CURSOR_BYTES) * state.cursors.len()
 }
 
-/// The memory of a topic in a replay.
+/// Returns the estimated memory in bytes of an unpacked topic during log replay.
 pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
     let TopicState {
         name,
@@ -27,9 +30,9 @@ pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
         cursors,
         properties,
         sequences,
-        // `bitmap_bytes` counts these, and the acknowledgments.
+        // `bitmap_bytes` accounts for transactions and acknowledgments separately.
         transactions: _,
-        // These have a fixed size.
+        // The remaining fields have a fixed size.
         id: _,
         created_ms: _,
         next_cursor: _,
@@ -55,7 +58,7 @@ pub(super) fn unpacked_bytes(state: &TopicState) -> usize {
     TOPIC_BYTES + 2 * name.len() + ITEM_BYTES * ledgers.ledgers().len() + parts
 }
 
-/// What a record may add to [`unpacked_bytes`], apart from bitmaps.
+/// Returns how many bytes applying `record` may add to [`unpacked_bytes`], excluding bitmaps.
 pub(super) fn growth(record: &Record<'_>) -> usize {
     match record {
         Record::CursorCreated {

@@ -1,16 +1,17 @@
-//! The extents of one ledger, which a checkpoint can hold on to without copying them.
+//! The copy-on-write list of a ledger's extents, which a checkpoint can reference without copying
+//! it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::Extent;
 
-/// The extents of one ledger, in entry order. New extents are appended after the shared ones; any other change copies the
-/// shared ones first.
+/// The extents of one ledger in entry order, of which a prefix may be shared with a checkpoint. New
+/// extents are appended after the shared prefix; any other change copies that prefix first.
 #[derive(Clone, Debug, Default)]
 pub struct Extents {
     shared: Option<Arc<VecDeque<Extent>>>,
-    /// The extents after the shared ones.
+    /// The extents that follow the shared prefix.
     own: VecDeque<Extent>,
 }
 
@@ -21,7 +22,7 @@ impl Extents {
         self.shared.as_ref().map_or(0, |shared| shared.len()) + self.own.len()
     }
 
-    /// Whether the ledger has no entry.
+    /// Returns whether the ledger has no extents, and thus no unsorted entries.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -50,7 +51,7 @@ impl Extents {
         }
     }
 
-    /// The number of extents that begin at or before an entry.
+    /// Returns the number of extents that start at or before entry id `entry`.
     pub(crate) fn up_to(&self, entry: i64) -> usize {
         let begun = |extents: &VecDeque<Extent>| {
             extents.partition_point(|extent| i64::from(extent.first) <= entry)
@@ -58,7 +59,8 @@ impl Extents {
         self.shared.as_deref().map_or(0, begun) + begun(&self.own)
     }
 
-    /// The index of an extent in block `seq` or an earlier one, whose successor is in a later block.
+    /// Returns the index of an extent that is in block `seq` or earlier, and whose successor is in
+    /// a later block.
     pub(super) fn written_through(&self, seq: u64) -> Option<usize> {
         let (mut low, mut high) = (0, self.len());
         while low < high {
@@ -81,14 +83,15 @@ impl Extents {
 
     #[inline]
     pub(super) fn push(&mut self, extent: Extent) {
-        // The two parts are joined now, while few extents were appended, and not at the next checkpoint.
+        // If the checkpoint has released the shared prefix, join both parts now, while few extents
+        // have been appended, rather than at the next checkpoint.
         if self.shared.as_ref().map(Arc::strong_count) == Some(1) {
             self.to_mut();
         }
         self.own.push_back(extent);
     }
 
-    /// All extents, for any change.
+    /// Returns all extents for modification, copying the prefix if it is still shared.
     pub(super) fn to_mut(&mut self) -> &mut VecDeque<Extent> {
         if let Some(shared) = self.shared.take() {
             let appended = std::mem::replace(&mut self.own, Arc::unwrap_or_clone(shared));

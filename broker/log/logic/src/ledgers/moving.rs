@@ -1,13 +1,15 @@
-//! Changes of the index that only recovery and the offline tools make: entries get other locations in the log.
+//! Index updates that move entries to other log locations. Only recovery and the offline tools use
+//! them.
 
 use super::{ENTRY_OVERHEAD, Extent, LedgerInfo, Ledgers};
 use crate::{Damage, Position};
 
 impl Ledgers {
-    /// Notes that an entry of `len` bytes was copied to `offset` in block `seq`, and is read there from now on.
+    /// Records that the entry at `at`, of `len` bytes, was copied to `offset` in block `seq` and
+    /// must be read from there.
     ///
     /// # Errors
-    /// [`Damage::LedgerExtents`] if there is no such entry; nothing changes then.
+    /// Returns [`Damage::LedgerExtents`] and changes nothing if there is no such entry.
     pub fn relocate(
         &mut self,
         at: Position,
@@ -27,7 +29,8 @@ impl Ledgers {
         let bytes = len.saturating_add(ENTRY_OVERHEAD);
         old.bytes = old.bytes.saturating_sub(bytes);
         if old.first < first {
-            // The earlier entries stay. They share the block with the later ones, so either extent may count the bytes.
+            // Split the extent, leaving the earlier entries in place. Both halves are in the same
+            // block, so either may carry the byte count.
             let rest = Extent {
                 first,
                 bytes: 0,
@@ -65,7 +68,8 @@ impl Ledgers {
         Ok(())
     }
 
-    /// Replaces the locations of each ledger's entries by those in another log. `None` if `extents` has none for a ledger.
+    /// Replaces each ledger's extents with the locations of its entries in another log. Returns
+    /// `None` if `extents` returns `None` for any ledger.
     pub fn replace_extents(
         &mut self,
         mut extents: impl FnMut(&LedgerInfo) -> Option<Vec<Extent>>,
@@ -81,8 +85,8 @@ impl Ledgers {
         self.find(id)
     }
 
-    /// Sets the bytes of each ledger's entries, given its id: of those in tables, and of those in the log. Some were
-    /// replaced by empty ones, or their sizes were estimates.
+    /// Recomputes the size of each ledger. `bytes` maps a ledger id to its bytes in tables and in
+    /// the log. Needed after entries were replaced by empty ones, or if their sizes were estimates.
     pub fn recount(&mut self, bytes: impl Fn(i64) -> (u64, u64)) {
         self.bytes = 0;
         for ledger in &mut self.ledgers {

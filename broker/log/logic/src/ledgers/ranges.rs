@@ -1,4 +1,4 @@
-//! Sizes and blocks of ranges of entries, from the index alone.
+//! Computes the sizes and blocks of entry ranges from the in-memory index alone.
 
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -6,14 +6,14 @@ use std::ops::Range;
 use super::{LedgerInfo, Ledgers, Position};
 
 impl LedgerInfo {
-    /// The entry after the last one of the extent with this index.
+    /// Returns the id of the entry that follows the last entry of extent `index`.
     pub(crate) fn end_of_extent(&self, index: usize) -> i64 {
         let next = self.extents.get(index + 1);
         next.map_or(self.entries, |next| i64::from(next.first))
     }
 
-    /// Bytes of a range of entries, from the extents that hold them. The entries of an extent count as equally large,
-    /// and so do the sorted ones.
+    /// Estimates the size of a range of entries in bytes. All entries of an extent are assumed to
+    /// be equally large, and so are all sorted entries.
     fn sum(&self, entries: Range<i64>) -> u64 {
         let (first, end) = (self.trimmed.entries, self.sorted.entries);
         let sorted_before = |entry: i64| {
@@ -39,7 +39,8 @@ impl LedgerInfo {
         sum
     }
 
-    /// Bytes of the entries after `from` up to and including `to`. It adds up at most half of the ledger's extents.
+    /// Returns the size in bytes of this ledger's entries after `from` up to and including `to`.
+    /// Sums at most half of the ledger's extents.
     fn bytes_between(&self, from: Position, to: Position) -> u64 {
         let (start, kept) = (self.trimmed.entries, self.kept_bytes());
         let after = |at: Position| match at.ledger.cmp(&self.id) {
@@ -63,16 +64,17 @@ impl LedgerInfo {
 }
 
 impl Ledgers {
-    /// Bytes of the entries after `from` up to and including `to`, as published. Exact, except that entries which share
-    /// a block with an end of the range count with their average size, and so do the sorted entries of its ledger.
+    /// Returns the published size in bytes of the entries after `from` up to and including `to`.
+    /// The result is exact, except that average sizes are used for entries in the same block as
+    /// either end of the range, and for the sorted entries of that end's ledger.
     pub fn bytes_between(&self, from: Position, to: Position) -> u64 {
         let ledgers = self.starting_at(from.ledger);
         let ledgers = ledgers.take_while(|ledger| ledger.id <= to.ledger);
         ledgers.map(|ledger| ledger.bytes_between(from, to)).sum()
     }
 
-    /// An unsorted entry in block `seq` or an earlier one, as late as a binary search finds. That is the last such entry
-    /// unless entries were moved.
+    /// Finds an unsorted entry in block `seq` or earlier by binary search. The result is the last
+    /// such entry unless entries were moved.
     pub fn written_through(&self, seq: u64) -> Option<Position> {
         self.unsorted().rev().find_map(|ledger| {
             let index = ledger.extents.written_through(seq)?;

@@ -1,32 +1,33 @@
-//! The part of a topic that is no longer in the index in memory: what is sorted, and what is trimmed within a ledger.
+//! Tracks the entries of a topic that are no longer in the in-memory index: those moved to sorted
+//! tables, and those trimmed within a ledger.
 //!
-//! Both are prefixes of the topic, and both end where an extent ended.
+//! Both sets are prefixes of the topic, and both end at a former extent boundary.
 
 use super::{ENTRY_OVERHEAD, LedgerInfo, Ledgers, Position};
 use crate::sorted::{PlannedExtent, Target};
 use crate::{TopicId, Trimmed};
 
-/// The first entries of a ledger.
+/// The size of a ledger's prefix, meaning its first entries.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct Prefix {
-    /// Their number.
+    /// Number of entries in the prefix.
     pub entries: i64,
-    /// Their bytes as published.
+    /// Total size of the prefix's entries as published, in bytes.
     pub bytes: u64,
 }
 
 impl LedgerInfo {
-    /// Bytes of the entries that are not trimmed.
+    /// Returns the total size in bytes of the ledger's untrimmed entries.
     pub fn kept_bytes(&self) -> u64 {
         self.bytes - self.trimmed.bytes
     }
 
-    /// Whether some of its entries are read from tables.
+    /// Returns whether some of the ledger's entries are read from sorted tables.
     pub fn has_sorted(&self) -> bool {
         self.trimmed.entries < self.sorted.entries
     }
 
-    /// Bytes of the entries of the extent with this index, as published.
+    /// Returns the published size in bytes of the entries in extent `index`.
     pub(super) fn extent_bytes(&self, index: usize) -> u64 {
         let overhead = |first: u32| {
             self.end_of_extent(index).abs_diff(first.into()) * u64::from(ENTRY_OVERHEAD)
@@ -37,7 +38,7 @@ impl LedgerInfo {
         })
     }
 
-    /// The number of extents that end at or before an entry.
+    /// Returns the number of extents that end at or before `through`.
     fn extents_through(&self, through: Position) -> usize {
         match through >= self.last() {
             true => self.extents.len(),
@@ -46,13 +47,14 @@ impl LedgerInfo {
         }
     }
 
-    /// Moves so many extents from the index to the sorted entries.
+    /// Removes the first `count` extents from the in-memory index, and adds their entries to the
+    /// sorted prefix.
     fn drop_extents(&mut self, count: usize) {
         let bytes: u64 = (0..count).map(|index| self.extent_bytes(index)).sum();
         let rest = self.extents.get(count);
         self.sorted = Prefix {
             entries: rest.map_or(self.entries, |extent| extent.first.into()),
-            // The sizes of extents from format 1 are estimates.
+            // Cap at the ledger's size, because the sizes of extents from format 1 are estimates.
             bytes: rest.map_or(self.bytes, |_| self.bytes.min(self.sorted.bytes + bytes)),
         };
         let extents = self.extents.to_mut();
@@ -64,14 +66,15 @@ impl LedgerInfo {
 }
 
 impl Ledgers {
-    /// The index of the first ledger that has entries in the log, or is the newest.
+    /// Returns the index of the first ledger with unsorted entries, or of the newest ledger if
+    /// there is none.
     fn first_unsorted(&self) -> usize {
         let closed = self.ledgers.len().saturating_sub(1);
         let sorted = |ledger: &LedgerInfo| ledger.extents.is_empty() && ledger.entries > 0;
         self.ledgers.partition_point(sorted).min(closed)
     }
 
-    /// The ledgers that may have extents, oldest first.
+    /// Iterates over the ledgers that may have unsorted entries, oldest first.
     pub fn unsorted(&self) -> impl DoubleEndedIterator<Item = &LedgerInfo> {
         self.ledgers.range(self.first_unsorted()..)
     }
@@ -81,7 +84,8 @@ impl Ledgers {
         self.unsorted().map(|ledger| ledger.extents.len()).sum()
     }
 
-    /// The ledger of an entry that is read from a table; `None` for any other position.
+    /// Returns the ledger of the entry at `at` if that entry is in a sorted table, and `None`
+    /// otherwise.
     #[inline]
     pub fn sorted_ledger(&self, at: Position) -> Option<&LedgerInfo> {
         let ledger = self.find(at.ledger)?;
@@ -90,14 +94,14 @@ impl Ledgers {
             .then_some(ledger)
     }
 
-    /// The last entry that is read from a table.
+    /// Returns the last entry that is in a sorted table.
     pub fn last_sorted(&self) -> Option<Position> {
         let ledgers = self.ledgers.iter().take(self.first_unsorted() + 1);
         let ledger = ledgers.rev().find(|ledger| ledger.has_sorted())?;
         Some(Position::new(ledger.id, ledger.sorted.entries - 1))
     }
 
-    /// Bytes of the entries that are read from tables, with their records.
+    /// Returns the size in bytes of the entries in sorted tables, including their record overhead.
     pub fn sorted_bytes(&self) -> u64 {
         let in_log = self.unsorted().map(|ledger| {
             let entries = ledger.entries.abs_diff(ledger.sorted.entries);
@@ -106,12 +110,13 @@ impl Ledgers {
         self.bytes + self.entries * u64::from(ENTRY_OVERHEAD) - in_log.sum::<u64>()
     }
 
-    /// The first and the last sort that have entries of the topic.
+    /// Returns the numbers of the first and last sort jobs whose tables hold entries of the topic.
     pub fn sorts(&self) -> Option<(u64, u64)> {
         self.sorts_between(Position::EARLIEST, Position::LATEST)
     }
 
-    /// The same for the ledgers from one position to another.
+    /// Returns the numbers of the first and last sort jobs whose tables hold entries of the ledgers
+    /// from `first` to `last`.
     fn sorts_between(&self, first: Position, last: Position) -> Option<(u64, u64)> {
         let last = last.min(self.last_sorted()?);
         let end = self.ledgers.partition_point(|it| it.id <= last.ledger);
@@ -120,7 +125,8 @@ impl Ledgers {
         (first.id <= last.id).then_some((first.sorts.0, last.sorts.1))
     }
 
-    /// The last entry of the ledgers that are all in the tables of earlier sorts than this one.
+    /// Returns the last sorted entry of the ledgers whose sorted entries all come from sort jobs
+    /// before number `sort`.
     pub(crate) fn last_sorted_before(&self, sort: u64) -> Option<Position> {
         let end = self
             .ledgers
@@ -129,7 +135,8 @@ impl Ledgers {
         Some(Position::new(ledger.id, ledger.sorted.entries - 1))
     }
 
-    /// The first and the last sort that may have the target, and how far into them it probably is, in 65,536ths.
+    /// Returns the range of sort numbers whose tables may contain `target`, and the target's
+    /// estimated relative position in that range, in units of 1/65,536.
     pub(crate) fn sorts_with(&self, target: Target) -> Option<((u64, u64), u64)> {
         let share = |part: u64, all: u64| (u128::from(part) << 16) / (u128::from(all) + 1);
         let (sorts, share) = match target {
@@ -155,8 +162,9 @@ impl Ledgers {
         Some((sorts, share as u64))
     }
 
-    /// Appends to `plan` the topic's first extents, through the last one that is in a block up to `upto`, and at most
-    /// `most`. Returns the oldest block of the extents that are left.
+    /// Appends the topic's oldest extents to the sort `plan`: at most `most`, and up to the last
+    /// extent in a block no later than `upto`. Returns the oldest block among the remaining
+    /// extents.
     pub fn plan(
         &self,
         topic: TopicId,
@@ -191,8 +199,8 @@ impl Ledgers {
         rest
     }
 
-    /// The entries up to `through`, at which an extent ends, are in the table of this sort. Returns the number of extents
-    /// that have left the memory.
+    /// Records that sort job `sort` has moved the entries up to `through`, which must end an
+    /// extent, into a table. Returns the number of extents removed from memory.
     pub fn sort_through(&mut self, through: Position, sort: u64) -> usize {
         let mut dropped = 0;
         for ledger in self.ledgers.range_mut(self.first_unsorted()..) {
@@ -224,8 +232,8 @@ impl Ledgers {
         })
     }
 
-    /// Removes the first entries of the oldest ledger: its extents that end at or before `through`, except its last,
-    /// and all before them.
+    /// Trims the oldest ledger partially: removes its sorted entries and the extents that end at or
+    /// before `through`, but never its last extent.
     pub fn trim_entries(&mut self, through: Position) -> Trimmed {
         let count = self.trimmable_extents(through);
         let Some(ledger) = self.ledgers.front_mut().filter(|_| count > 0) else {
@@ -244,7 +252,8 @@ impl Ledgers {
         trimmed
     }
 
-    /// All sorted entries were written to one table with the sort number 0, by `vela reshard`.
+    /// Resets the sort numbers of all ledgers to 0, after `vela reshard` has written all sorted
+    /// entries into one table with that number.
     pub fn reset_sorts(&mut self) {
         self.ledgers.iter_mut().for_each(|it| it.sorts = (0, 0));
     }

@@ -1,4 +1,4 @@
-//! The ledgers of a topic in a checkpoint.
+//! Encodes and decodes the ledgers of a topic in a checkpoint.
 
 use super::{ENTRY_OVERHEAD, Extent, LedgerInfo, Ledgers, Prefix};
 use crate::Malformed;
@@ -6,7 +6,8 @@ use crate::checkpoint::{VERSION_2, VERSION_4};
 use crate::fields::{Reader, put_i64, put_len, put_u32, put_u64};
 use crate::sorted::SORTS_MAX;
 
-/// No topic can have had more entries: a checkpoint that claims more is damaged, and sums of counts do not overflow.
+/// Upper bound on the number of entries that a topic has ever had. A checkpoint that exceeds it is
+/// damaged; the bound keeps sums of counts from overflowing.
 const BASE_MAX: u64 = 1 << 62;
 
 /// Encodes a ledger without its extents.
@@ -48,7 +49,7 @@ fn ledger(r: &mut Reader<'_>, version: u32, base: u64) -> Result<LedgerInfo, Mal
     }
     let first = extents.first().map_or(entries, |it| it.first.into());
     let fits = (0..=i64::from(u32::MAX)).contains(&entries)
-        // An entry's length has 32 bits.
+        // An entry's length is a 32-bit value, which bounds the ledger's size.
         && bytes <= entries.unsigned_abs() * u64::from(u32::MAX)
         && [trimmed.bytes, sorted.bytes, bytes].is_sorted()
         && trimmed.entries <= sorted.entries.min((entries - 1).max(0))
@@ -78,7 +79,8 @@ fn ledger(r: &mut Reader<'_>, version: u32, base: u64) -> Result<LedgerInfo, Mal
     })
 }
 
-/// Gives each entry the average size of its ledger.
+/// Estimates extent sizes from the ledger's average entry size, for old checkpoints that do not
+/// store them.
 fn estimate_sizes(extents: &mut [Extent], entries: u64, bytes: u64) {
     let each = (bytes / entries.max(1)).saturating_add(u64::from(ENTRY_OVERHEAD));
     let mut end = entries;

@@ -126,7 +126,7 @@ fn trimming() {
     assert_eq!(t.entries_after(Position::EARLIEST), 3);
     assert_eq!(t.entries_between(p(1, 0), p(3, 0)), 1);
     assert!(!t.contains(p(1, 0)) && t.locate(p(1, 0)).is_none());
-    // The newest ledger stays, and numbers go on from it.
+    // The newest ledger is never trimmed, and positions continue from it.
     assert_eq!(t.trim(i64::MAX).entries, 3);
     assert_eq!((t.entries(), t.next_position()), (0, Some(p(5, 0))));
 }
@@ -164,7 +164,8 @@ fn entries_written_through_a_block_are_never_newer() {
 }
 
 proptest! {
-    /// Each block holds entries of one size. Entries are moved one to a block, as far as `moved`.
+    /// All entries in a block have the same size. The first `moved` entries are each relocated to a
+    /// block of their own.
     #[test]
     fn sizes_of_ranges_are_exact(
         blocks in vec((1u32..100_000, 1usize..4, any::<bool>()), 1..20),

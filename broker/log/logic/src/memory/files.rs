@@ -1,7 +1,8 @@
-//! The sorted files of a log in memory, and its background work.
+//! The table files and background jobs of the in-memory log.
 //!
-//! A job runs whole in its first step, and what it writes reaches the disk in further steps, a call in each. So a crash
-//! can leave any part of its files. A job whose input is deleted before its last step is a fault.
+//! A job runs to completion in its first step, and its writes then reach the simulated disk in
+//! further steps, one call per step. A crash can therefore leave any part of its files. Deleting a
+//! job's input before its last step is a bug.
 
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
@@ -17,18 +18,19 @@ use crate::catalog::Lost;
 use crate::sorted::{Disk, Done, FileId, Job, Output, PageCache, SegmentMap, Work, complete};
 use crate::wal::{WalError, WalEvent};
 
-/// A sorted file.
+/// A simulated table file.
 #[derive(Clone, Debug, Default)]
 pub(super) struct MemoryFile {
     pub(super) bytes: Vec<u8>,
     pub(super) synced: bool,
 }
 
-/// Work that was begun.
+/// A background job of the in-memory log that has been submitted and has not finished.
 #[derive(Debug)]
 pub(super) enum Task {
     Waiting(Work),
-    /// It has run. Its calls that write are left: data to append, or `None` to sync.
+    /// The job has run, and its writes remain to be applied. Each call is data to append to a file,
+    /// or `None` to sync it.
     Writing {
         calls: VecDeque<(FileId, Option<Vec<u8>>)>,
         inputs: BTreeSet<FileId>,
@@ -36,14 +38,14 @@ pub(super) enum Task {
     },
 }
 
-/// The kinds of background work, each of which is done in order.
+/// The kinds of background work. Jobs of the same kind run in order.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum Lane {
-    /// Queries.
+    /// Reads of old entries and of idle topics' states.
     Read,
-    /// Sorts.
+    /// Sort jobs, which build tables from the log.
     Sort,
-    /// Merges and counts.
+    /// Jobs that merge tables, count their live bytes or write catalogs.
     Merge,
 }
 
@@ -81,7 +83,8 @@ impl MemoryDisk {
         }
     }
 
-    /// A range of a file. A segment is a page for its header, and then its blocks.
+    /// Reads a byte range of a file. A segment is laid out as one header page followed by its
+    /// blocks.
     fn read_range(&self, file: FileId, offset: usize, len: usize) -> Option<Vec<u8>> {
         let part = |bytes: &[u8], at: usize| {
             let [start, end] = [offset, offset + len].map(|it| it.saturating_sub(at));
@@ -227,45 +230,45 @@ impl State {
 }
 
 impl MemoryWal {
-    /// Whether work of this kind is under way.
+    /// Returns whether any background work of this kind is pending.
     pub fn has_work(&self, lane: Lane) -> bool {
         self.lock().tasks.iter().any(|(of, _)| *of == lane)
     }
 
-    /// Does one step of the oldest work of this kind. `false` when there is none.
+    /// Runs one step of the oldest background job of this kind. Returns `false` if there is none.
     pub fn step_work(&self, lane: Lane) -> bool {
         self.change(|state| state.step(lane).is_some())
     }
 
-    /// [`ShardState::read_directories`] from this log's files.
+    /// Runs [`ShardState::read_directories`] on this log's files.
     ///
     /// # Errors
-    /// As there.
+    /// Same as `ShardState::read_directories`.
     pub fn read_directories(&self, state: &mut ShardState) -> Result<(), WalError> {
         complete(state.read_directories(&Recorder::new(&self.lock().disk)))
     }
 
-    /// [`ShardState::load_all`] from this log's files.
+    /// Runs [`ShardState::load_all`] on this log's files.
     ///
     /// # Errors
-    /// As there.
+    /// Same as `ShardState::load_all`.
     pub fn load_all(&self, state: &mut ShardState) -> Result<Vec<Lost>, WalError> {
         complete(state.load_all(&Recorder::new(&self.lock().disk)))
     }
 
-    /// The next work to run fails with `error` instead.
+    /// Makes the next background job fail with `error`.
     pub fn fail_next_work(&self, error: WalError) {
         self.lock().fail_work = Some(error);
     }
 
-    /// The sorted files, each with its size in bytes.
+    /// Returns the table files, each with its size in bytes.
     pub fn files(&self) -> Vec<(FileId, u64)> {
         let state = self.lock();
         let files = state.disk.files.iter();
         files.map(|(id, it)| (*id, it.bytes.len() as u64)).collect()
     }
 
-    /// Inverts a byte of a sorted file.
+    /// Corrupts a table file by inverting one byte.
     pub fn damage_file(&self, file: FileId, offset: usize) {
         let mut state = self.lock();
         let file = state.disk.files.get_mut(&file);
@@ -274,12 +277,13 @@ impl MemoryWal {
         }
     }
 
-    /// Has background work fail to read this byte of a file.
+    /// Simulates a bad sector: background reads that cover this byte of `file` fail.
     pub fn break_sector(&self, file: FileId, offset: u64) {
         self.lock().disk.bad_sector = Some((file, offset));
     }
 
-    /// As a start does: deletes the sorted files that are not `needed`. Returns a needed file that does not exist.
+    /// Deletes the table files that are not `needed`, as recovery does. Returns a needed file that
+    /// is missing, if any.
     pub fn keep_only(&self, needed: impl Iterator<Item = FileId>) -> Option<FileId> {
         let (needed, disk): (BTreeSet<_>, _) = (needed.collect(), &mut self.lock().disk);
         disk.files.retain(|file, _| needed.contains(file));

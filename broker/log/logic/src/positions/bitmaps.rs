@@ -1,4 +1,4 @@
-//! The large form of a set of positions: a chunk for each 65,536 entries of a ledger.
+//! The bitmap representation of a position set, with one chunk per 65,536 entries of a ledger.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use crate::fields::{Reader, put_len, put_position};
 use crate::pieces::{Pieces, Sink};
 use crate::{Malformed, Position};
 
-/// The first position of an entry's chunk, and the entry's offset in it.
+/// Splits a position into the first position of its chunk and its offset in that chunk.
 fn split(at: Position) -> (Position, u32) {
     let base = Position::new(at.ledger, at.entry & !i64::from(END));
     (base, at.entry as u32 & END)
@@ -21,9 +21,10 @@ fn join(base: Position, offset: u32) -> Position {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Bitmaps {
-    /// By their first positions. None is empty.
+    /// The non-empty chunks, keyed by their first position.
     chunks: BTreeMap<Position, Chunk>,
-    /// A range that continues in the next chunk counts once.
+    /// Number of ranges of consecutive entries. A range that continues into the next chunk counts
+    /// once.
     ranges: usize,
     bytes: usize,
 }
@@ -52,7 +53,8 @@ impl Bitmaps {
         self.chunks.get(&base).is_some_and(|it| it.contains(offset))
     }
 
-    /// The chunks from `from` on, each with its first position, and its first offset that is not before `from`.
+    /// Iterates over the chunks from `from` on. Yields each chunk's base position, the chunk, and
+    /// its first offset that is not before `from`.
     fn starting_at(&self, from: Position) -> impl Iterator<Item = (Position, &Chunk, u32)> {
         let (start, offset) = split(from);
         let chunks = self.chunks.range(start..);
@@ -76,13 +78,13 @@ impl Bitmaps {
         Some((first, last))
     }
 
-    /// Whether `at` ends a chunk, and the set has the entry after it.
+    /// Returns whether `at` is the last position of a chunk and the set contains the next entry.
     #[inline]
     fn crosses(&self, at: Position) -> bool {
         split(at).1 == END && self.contains(following(at))
     }
 
-    /// The start of the range that has `at`.
+    /// Returns the first position of the range that contains `at`.
     pub(super) fn start_of(&self, mut at: Position) -> Position {
         loop {
             let (base, offset) = split(at.before());
@@ -94,7 +96,7 @@ impl Bitmaps {
         }
     }
 
-    /// The number of entries from `from` to `to`, which is not before it.
+    /// Returns the number of entries from `from` to `to` inclusive. `to` must not be before `from`.
     pub(super) fn count(&self, from: Position, to: Position) -> u64 {
         let (end, offset) = split(to);
         self.starting_at(from)
@@ -103,7 +105,8 @@ impl Bitmaps {
             .sum()
     }
 
-    /// Adds consecutive entries of one ledger. False, and nothing changes, if one of them is present.
+    /// Inserts consecutive entries of one ledger. Returns false and changes nothing if any of them
+    /// is already present.
     pub(super) fn insert_new(&mut self, mut first: Position, last: Position) -> bool {
         if first.entry < last.entry && self.next_present(first).is_some_and(|at| at <= last) {
             return false;
@@ -149,7 +152,7 @@ impl Bitmaps {
         }
     }
 
-    /// Has `remove` take entries off the front of the first chunk.
+    /// Calls `remove` to take entries off the front of the first chunk, and updates the totals.
     fn shorten<T>(&mut self, remove: impl FnOnce(Position, &mut Chunk) -> T) -> Option<T> {
         let mut entry = self.chunks.first_entry()?;
         let (base, chunk) = (*entry.key(), entry.get_mut());
@@ -173,7 +176,7 @@ impl Bitmaps {
         });
     }
 
-    /// Returns the bitmaps and the number of their entries.
+    /// Decodes the bitmaps, and returns them with the number of entries that they contain.
     pub(super) fn decode(r: &mut Reader<'_>) -> Result<(Self, u64), Malformed> {
         let (mut bitmaps, mut len, mut last) = (Self::default(), 0, None);
         for _ in 0..r.count(20)? {
@@ -193,7 +196,7 @@ impl Bitmaps {
     }
 }
 
-/// The chunks of a snapshot that are not encoded yet.
+/// Incremental encoder for the chunks of a bitmap snapshot. `from` is the next chunk to encode.
 #[derive(Debug)]
 struct Unwritten {
     bitmaps: Arc<Bitmaps>,

@@ -1,4 +1,5 @@
-//! One Roaring container, with the figures that `roaring` would have to scan for.
+//! A single Roaring container, with cached statistics that the `roaring` crate would have to
+//! compute by scanning.
 
 use std::sync::Arc;
 
@@ -10,14 +11,16 @@ use crate::fields::{Reader, put_len};
 
 /// The last offset in a chunk.
 pub(super) const END: u32 = u16::MAX as u32;
-/// A container with one bit for each offset.
+/// Size in bytes of a dense container, which has one bit per offset.
 const DENSE_BYTES: u32 = 8192;
-/// Covers the header of an encoded container, and keeps a small one from changing its form often.
+/// Tolerated excess size in bytes. It covers an encoded container's header, and keeps a small
+/// container from changing representation often.
 const SLACK_BYTES: u32 = 64;
-/// The memory of a chunk beside the content of its container.
+/// Memory overhead of a chunk in bytes, in addition to its container's content.
 const OVERHEAD_BYTES: u32 = 256;
 
-/// A set of offsets up to [`END`]. Its owner drops it when it is empty.
+/// A Roaring bitmap of entry offsets up to [`END`]. The owner drops the chunk when it becomes
+/// empty.
 #[derive(Clone, Debug)]
 pub(super) struct Chunk {
     bits: Arc<RoaringBitmap>,
@@ -25,7 +28,8 @@ pub(super) struct Chunk {
     pub(super) ranges: u32,
     pub(super) first: u32,
     pub(super) last: u32,
-    /// The largest size of the container since it was allocated: `roaring` gives no memory back.
+    /// The container's largest size since it was allocated. Tracked because `roaring` never
+    /// releases memory.
     peak_bytes: u32,
 }
 
@@ -41,11 +45,11 @@ impl Chunk {
         }
     }
 
-    /// Approximate memory; 0 if the chunk is empty.
+    /// Returns the approximate memory use in bytes, or 0 if the chunk is empty.
     pub(super) fn bytes(&self) -> usize {
         match self.len {
             0 => 0,
-            // A vector that grows by doubling is a third empty on average.
+            // Add 50%, because a vector that grows by doubling is a third empty on average.
             _ => (OVERHEAD_BYTES + (self.peak_bytes * 3 / 2).min(DENSE_BYTES)) as usize,
         }
     }
@@ -60,13 +64,13 @@ impl Chunk {
         (from <= self.last).then(|| self.bits.range(from.max(self.first)..).next())?
     }
 
-    /// The first range, if the offsets before `from` are left out.
+    /// Returns the first range of consecutive offsets, ignoring offsets before `from`.
     pub(super) fn range_from(&self, from: u32) -> Option<(u32, u32)> {
         let mut rest = (from <= self.last).then(|| self.bits.range(from.max(self.first)..))?;
         Some(rest.next_range()?.into_inner())
     }
 
-    /// The start of the range that has `offset`.
+    /// Returns the start of the range of consecutive offsets that contains `offset`.
     pub(super) fn start_of(&self, offset: u32) -> Option<u32> {
         let range = self.bits.range(..=offset).next_range_back()?;
         (*range.end() == offset).then_some(*range.start())
@@ -82,7 +86,8 @@ impl Chunk {
         }
     }
 
-    /// Adds offsets. False if the only one is present; of several, none may be.
+    /// Inserts the offsets `first..=last`. Returns false if a single offset is already present. For
+    /// a longer range, the caller must ensure that none is present.
     #[inline]
     pub(super) fn insert_new(&mut self, first: u32, last: u32) -> bool {
         let bits = Arc::make_mut(&mut self.bits);
@@ -133,7 +138,8 @@ impl Chunk {
         self.compress();
     }
 
-    /// Gives the container its smallest form if that saves half. `roaring` does not switch to or from runs by itself.
+    /// Converts the container to its smallest representation if that halves its size. `roaring`
+    /// does not switch to or from run containers automatically.
     #[inline]
     fn compress(&mut self) {
         self.peak_bytes = self.peak_bytes.max(self.bits.serialized_size() as u32);
@@ -177,7 +183,8 @@ impl Chunk {
     }
 }
 
-/// The ranges of a container. Those of a dense one are counted a word at a time, at the end of its `encoded` form.
+/// Counts the ranges of consecutive offsets in a container. A dense container is counted a word at
+/// a time, using the bitmap at the end of its `encoded` form.
 fn count_ranges(bits: &RoaringBitmap, encoded: &[u8]) -> u32 {
     let dense = encoded.last_chunk::<{ DENSE_BYTES as usize }>();
     let Some(dense) = dense.filter(|_| bits.statistics().n_bitset_containers == 1) else {

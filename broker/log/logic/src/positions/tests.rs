@@ -18,7 +18,8 @@ fn decoded(bytes: &[u8]) -> Result<PositionSet, Malformed> {
     reader.end().map(|()| set)
 }
 
-/// Two ledgers of 50,000 entries, added one by one.
+/// Builds a set over two ledgers of 50,000 entries each, inserting the entries selected by `has`
+/// one by one.
 fn pattern(has: impl Fn(i64) -> bool) -> PositionSet {
     let mut set = PositionSet::new();
     for n in (0..100_000).filter(|n| has(*n)) {
@@ -75,14 +76,14 @@ fn a_range_over_several_chunks_is_one() {
 enum Op {
     Range(Position, i64),
     New(Position, i64),
-    /// So many ranges of this length, with single holes between them.
+    /// Inserts a number of ranges of a given length, separated by single-entry holes.
     Comb(Position, i64, i64),
     RemoveBefore(Position),
     Pop(usize),
     Reload,
 }
 
-/// Near the start of a ledger and near the end of a chunk.
+/// Generates positions near the start of a ledger and near the end of a bitmap chunk.
 fn position() -> impl Strategy<Value = Position> {
     let entry = prop_oneof![0i64..3, 0i64..600, 65_533i64..65_539, 65_200i64..65_900];
     (0i64..2, entry).prop_map(|(ledger, entry)| p(ledger, entry))

@@ -1,7 +1,9 @@
-//! Reads of one topic's records from blocks that have left the cache and are not yet sorted.
+//! Range reads: reads only one topic's records from blocks that have left the cache and are not yet
+//! sorted.
 //!
-//! An extent says only where its first entry is. The *outline* of a block adds where the others are. Outlines are in memory
-//! only, and whatever goes wrong with a range, its block is read whole. So nothing here has to judge damage.
+//! An extent records only the offset of its first entry. The *outline* of a block adds the byte
+//! ranges of the other entries. Outlines exist only in memory, and if a range read fails for any
+//! reason the whole block is read instead. This module therefore never needs to diagnose damage.
 
 mod outlines;
 mod read;
@@ -19,23 +21,23 @@ use crate::ledgers::ENTRY_OVERHEAD;
 use crate::sorted::{Entries, EntryCache, Row};
 use crate::{Ledgers, Position, TopicId};
 
-/// A read that waits or is under way.
+/// A range read that is queued or in flight.
 #[derive(Debug)]
 struct Asked {
     end: Position,
     bytes: usize,
-    /// Its first block, and the entry after its first extent.
+    /// The read's first block, and the id of the entry after its first extent.
     first: (u64, i64),
 }
 
-/// A shard's side of these reads.
+/// A shard's state for reads that fetch only one topic's byte ranges from log blocks.
 #[derive(Debug)]
 pub(crate) struct RangeReads {
     pub(crate) outlines: Outlines,
     pub(crate) entries: EntryCache,
-    /// By [`RangeRead::from`].
+    /// The queued and in-flight reads, keyed by [`RangeRead::from`].
     asked: BTreeMap<(TopicId, Position), Asked>,
-    /// Those that have got their memory, for the runtime.
+    /// The reads that have been granted memory and are ready for the runtime to execute.
     admitted: VecDeque<RangeRead>,
     under_way: usize,
     asked_bytes: usize,
@@ -53,12 +55,12 @@ impl RangeReads {
         }
     }
 
-    /// The number of reads that wait or are under way.
+    /// Returns the number of range reads that are queued or in flight.
     pub(crate) fn asked(&self) -> usize {
         self.asked.len()
     }
 
-    /// Bytes that are requested, or cached and not yet read to their end.
+    /// Returns the number of bytes that are requested, or cached but not yet fully consumed.
     pub(crate) fn awaited_bytes(&self) -> usize {
         self.asked_bytes + self.entries.unread_bytes()
     }
@@ -67,7 +69,7 @@ impl RangeReads {
         self.under_way
     }
 
-    /// The end of the cached or requested entries that include this one.
+    /// Returns the end of the cached or requested run of entries that contains `at`.
     pub(crate) fn end_of(&self, topic: TopicId, at: Position) -> Option<Position> {
         let mut asked = self.asked.range((topic, Position::EARLIEST)..=(topic, at));
         let asked = asked
@@ -77,8 +79,9 @@ impl RangeReads {
         asked.or_else(|| self.entries.around(topic, at).map(Entries::end))
     }
 
-    /// Plans a read of an entry's extent, and of further ones until it has `ahead` bytes. It ends before a block for which
-    /// `is_for_ranges` is false. The read is to be [admitted](Self::admit).
+    /// Plans a read of the extent that contains `at`, and of further extents up to `ahead` bytes.
+    /// The read stops before any block for which `is_for_ranges` is false. The caller must then
+    /// [admit](Self::admit) it.
     pub(crate) fn plan(
         &mut self,
         ledgers: &Ledgers,
@@ -131,8 +134,8 @@ impl RangeReads {
         self.admitted.pop_front()
     }
 
-    /// Takes what a read has brought. If that is not even its first extent, the next request is for the whole block.
-    /// Returns its [bytes](RangeRead::bytes).
+    /// Caches the entries of a completed read, and returns the read's [size](RangeRead::bytes). If
+    /// not even its first extent was read, the next request reads the whole block.
     pub(crate) fn ended(&mut self, from: (TopicId, Position), entries: Option<Entries>) -> usize {
         let Some(Asked {
             first: (seq, end),

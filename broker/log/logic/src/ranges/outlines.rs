@@ -1,4 +1,5 @@
-//! Where in its blocks each topic has its entries.
+//! Block outlines: an in-memory record of the byte ranges that each topic occupies in recent
+//! blocks.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -8,29 +9,29 @@ use crate::record::{ENTRY_HEAD, SEQUENCED_HEAD, entry_of};
 use crate::sorted::LONG_BYTES;
 use crate::{Extent, TopicId};
 
-/// A block is divided into runs only if its records have so many bytes on average.
+/// A block is indexed by topic only if its records average at least this many bytes.
 const RECORD_MIN: u32 = 512;
-/// What a request costs a disk, in bytes.
+/// The fixed cost of one disk request, expressed as an equivalent number of bytes.
 const REQUEST_BYTES: u32 = 32 << 10;
 
 #[derive(Copy, Clone, Debug)]
 struct Outline {
     salt: u32,
-    /// Where the last record ends.
+    /// Offset in the block at which its last record ends.
     len: u32,
-    /// The number of runs that earlier blocks have had, modulo 2^32.
+    /// The total number of per-topic runs of records in all earlier blocks, modulo 2^32.
     runs_before: u32,
-    /// What ranges of the block have cost, in bytes.
+    /// The cumulative cost of range reads from this block, in bytes.
     spent: u32,
 }
 
-/// The outlines of the newest blocks, within a bound of memory.
+/// The byte ranges of each topic in the newest blocks, kept within a memory limit.
 #[derive(Debug)]
 pub(crate) struct Outlines {
     bytes_max: usize,
     first_seq: u64,
     blocks: VecDeque<Outline>,
-    /// The offsets from which the entries are of another topic than before, block by block.
+    /// The topic and start offset of each run of consecutive records of one topic, in block order.
     runs: VecDeque<(TopicId, u32)>,
     runs_dropped: u32,
 }
@@ -46,12 +47,12 @@ impl Outlines {
         }
     }
 
-    /// Bytes of memory.
+    /// Returns the memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         memory(self.blocks.capacity(), self.runs.capacity())
     }
 
-    /// Adds the shard's next block.
+    /// Records the per-topic byte ranges of the shard's next block.
     pub(crate) fn push(&mut self, block: &Block) {
         if self.bytes_max == 0 {
             return;
@@ -71,7 +72,7 @@ impl Outlines {
                     (last.replace(topic) != Some(topic)).then_some((topic, offset))
                 }));
         }
-        // The queues grow by doubling.
+        // Use only half of the limit, because the queues grow by doubling.
         while memory(self.blocks.len(), self.runs.len()) > self.bytes_max / 2 {
             self.forget_before(self.first_seq + 1);
         }
@@ -105,17 +106,19 @@ impl Outlines {
         usize::try_from(seq.checked_sub(self.first_seq)?).ok()
     }
 
-    /// From now on the block is only read whole.
+    /// Disables range reads for block `seq`, so that it is always read whole.
     pub(super) fn give_up(&mut self, seq: u64) {
         if let Some(outline) = self.index(seq).and_then(|it| self.blocks.get_mut(it)) {
             outline.spent = u32::MAX;
         }
     }
 
-    /// The salt of a block, and the ranges in it that have an extent of so many entries. `next` is the topic's next extent.
+    /// Returns a block's salt and the byte ranges in it that hold `extent`, which has `count`
+    /// entries. `next` is the topic's next extent.
     ///
-    /// `None` if the block is to be read whole. So it is once its ranges have cost as much as that: then it has many
-    /// readers, and one read serves them all.
+    /// Returns `None` if the block should be read whole. That is the case once range reads have
+    /// cost as much as a whole read, because the block then has many readers and one read serves
+    /// them all.
     pub(super) fn take_ranges(
         &mut self,
         topic: TopicId,
@@ -147,7 +150,8 @@ impl Outlines {
         let costs = ranges.iter().map(|it| it.end - it.start + REQUEST_BYTES);
         let cost = costs.fold(0, u32::saturating_add);
         let is_long = extent.bytes >= LONG_BYTES && cost / 3 < extent.bytes;
-        // Long extents are quicker in ranges, so two readers may have all of them that way.
+        // Range reads are faster for long extents, so charge only half, which lets two readers read
+        // all of them that way.
         let cost = if is_long { extent.bytes / 2 } else { cost };
         let spent = outline.spent.checked_add(cost);
         outline.spent = spent.filter(|it| *it <= outline.len + REQUEST_BYTES)?;

@@ -1,4 +1,4 @@
-//! One read of a topic's records in the log.
+//! A single read of one topic's records from byte ranges of log blocks.
 
 use std::ops::{Range, RangeInclusive};
 
@@ -7,10 +7,11 @@ use crate::sorted::{Disk, Entries, FileId, RANGES_MAX, Row, SegmentMap, entries_
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// Ranges with fewer bytes between them take one request.
+/// Ranges separated by fewer than this many bytes are fetched with one request.
 const GAP_MAX: usize = 2 * PAGE;
 
-/// Whole records of one block, and perhaps the beginning of another.
+/// A byte range of one block that holds whole records, possibly followed by the start of another
+/// record.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
     pub(super) seq: u64,
@@ -21,7 +22,7 @@ pub(super) struct Part {
 /// Reads consecutive entries of one ledger from committed blocks.
 #[derive(Clone, Debug)]
 pub struct RangeRead {
-    /// The entries and their bytes, without a location.
+    /// Describes the entries to read and their size. The row's file location is unused.
     pub(super) entries: Row,
     pub(super) parts: Vec<Part>,
 }
@@ -37,12 +38,12 @@ impl RangeRead {
         seq(self.parts.first())..=seq(self.parts.last())
     }
 
-    /// Bytes that it takes from the disk, at most.
+    /// Returns an upper bound on the bytes that this read fetches from disk.
     pub(crate) fn bytes(&self) -> usize {
         self.parts.iter().map(|it| it.range.len() + GAP_MAX).sum()
     }
 
-    /// The entries up to the first that is damaged or cannot be found.
+    /// Performs the read, and returns the entries up to the first one that is damaged or missing.
     pub(crate) async fn run(
         &self,
         disk: &impl Disk,

@@ -17,7 +17,7 @@ const CONFIG: ShardConfig = ShardConfig {
     ..crate::testing::CONFIG
 };
 
-/// A shard whose blocks are in one segment.
+/// A test shard with lagging readers, whose blocks are all in one segment.
 struct Lagging {
     log: ShardLog,
     topics: Vec<(Ledgers, Vec<Vec<u8>>)>,
@@ -26,7 +26,7 @@ struct Lagging {
     map: SegmentMap,
     range_bytes: Cell<usize>,
     whole_blocks: usize,
-    /// The most reads that have begun together.
+    /// The largest number of reads that were started together.
     at_once: usize,
 }
 
@@ -54,7 +54,8 @@ impl Disk for Lagging {
 }
 
 impl Lagging {
-    /// Has entries of these sizes in turn, each of a random topic. Every other topic has deduplication.
+    /// Builds a shard whose entries cycle through `sizes`, each assigned to a random topic. Every
+    /// second topic uses deduplication.
     fn new(config: ShardConfig, topics: usize, entries: usize, sizes: &[usize]) -> Self {
         let (mut log, mut ledgers) = (ShardLog::new(0, 1, 1, config), Ledgers::new());
         ledgers.open(1, 0).unwrap();
@@ -118,7 +119,8 @@ impl Lagging {
         }
     }
 
-    /// Reads and compares all entries of a topic. Returns their bytes.
+    /// Reads all entries of a topic and compares them with the published data. Returns their total
+    /// size in bytes.
     fn consume(&mut self, topic: TopicId) -> usize {
         let ((ledgers, sent), mut hint) =
             (self.topics[topic as usize].clone(), ReadHint::default());

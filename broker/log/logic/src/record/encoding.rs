@@ -1,4 +1,4 @@
-//! Records as bytes.
+//! Binary encoding and decoding of log records.
 
 use super::super::Position;
 use super::super::fields::{
@@ -31,7 +31,8 @@ const TOPIC_LOADED: u8 = 22;
 const REDELIVERED: u8 = 23;
 
 impl<'a> Record<'a> {
-    /// Appends everything but the payload to `head`. The record's bytes are the head and then [`Self::payload`].
+    /// Encodes all fields except the payload into `head`. The full record is that header followed
+    /// by [`Self::payload`].
     pub fn encode_head(&self, head: &mut Vec<u8>) {
         match self {
             Self::TopicCreated {
@@ -152,7 +153,8 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// The bytes that follow the head: an entry's data, a property's value, a state, a change, otherwise nothing.
+    /// Returns the bytes that follow the record's header: an entry's data, a property's value, or
+    /// an encoded state or change. Empty for other records.
     pub fn payload(&self) -> &'a [u8] {
         match self {
             Self::Entry { data, .. } | Self::Sequenced { data, .. } | Self::Moved { data, .. } => {
@@ -167,7 +169,8 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// The whole record in a vector of its own. The log's own path is [`Self::encode_head`].
+    /// Encodes the whole record into a new vector. The log itself uses [`Self::encode_head`] to
+    /// avoid the copy.
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode_head(&mut bytes);
@@ -175,11 +178,11 @@ impl<'a> Record<'a> {
         bytes
     }
 
-    /// Reads one record that fills `bytes` exactly. Never panics, and allocates no more than a small multiple of
-    /// `bytes.len()`.
+    /// Decodes one record that fills `bytes` exactly. Never panics, and allocates at most a small
+    /// multiple of `bytes.len()`.
     ///
     /// # Errors
-    /// [`Malformed`], with the cause.
+    /// Returns [`Malformed`] with the cause.
     pub fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let kind = r.u8()?;
@@ -351,7 +354,8 @@ fn read_properties<'a>(r: &mut Reader<'a>) -> Result<Vec<(&'a str, &'a str)>, Ma
         .collect()
 }
 
-/// Writes the fields that all records about a producer or a cursor begin with.
+/// Writes the common prefix of producer and cursor records: the kind, the topic id, and the
+/// producer or cursor id.
 fn begin(out: &mut Vec<u8>, kind: u8, topic: TopicId, number: u32) -> &mut Vec<u8> {
     put_kind(out, kind, topic);
     put_u32(out, number);

@@ -1,17 +1,19 @@
-//! Entries, which are most of a log: their heads are encoded and decoded without [`Record`](super::Record).
+//! Fast paths for entry records, which make up most of a log. Their headers are encoded and decoded
+//! without going through [`Record`](super::Record).
 
 use super::super::Position;
 use super::super::sequences::SequenceId;
 use super::TopicId;
 use super::encoding::{ENTRY, MOVED, SEQUENCED};
 
-/// Length of an entry's head in bytes.
+/// Length of an entry record's header, in bytes.
 pub const ENTRY_HEAD: usize = 21;
 
-/// Length in bytes of the head of an entry with a sequence id: an entry's head, producer and highest id.
+/// Length in bytes of the header of an entry record with deduplication, which adds the producer id
+/// and the highest sequence id.
 pub const SEQUENCED_HEAD: usize = ENTRY_HEAD + 12;
 
-/// The head of an entry record; the entry's bytes follow it.
+/// Encodes the header of an entry record. The entry's bytes follow it.
 #[inline]
 pub fn entry_head(topic: TopicId, ledger: i64, entry: i64) -> [u8; ENTRY_HEAD] {
     let [t0, t1, t2, t3] = topic.to_le_bytes();
@@ -22,7 +24,7 @@ pub fn entry_head(topic: TopicId, ledger: i64, entry: i64) -> [u8; ENTRY_HEAD] {
     ]
 }
 
-/// The head of the record of an entry with a sequence id; the entry's bytes follow it.
+/// Encodes the header of an entry record with deduplication fields. The entry's bytes follow it.
 #[inline]
 pub fn sequenced_head(
     topic: TopicId,
@@ -44,8 +46,8 @@ pub fn sequenced_head(
     head
 }
 
-/// The offset of an entry's data in the body of a record, given the entry's [`entry_head`]; `None` if the record is not
-/// that entry.
+/// Returns the offset of the entry's data in a record's `body`, given the expected [`entry_head`].
+/// Returns `None` if the record is not that entry.
 #[inline]
 pub fn entry_data(body: &[u8], head: &[u8; ENTRY_HEAD]) -> Option<usize> {
     let (kind, rest) = body.split_first()?;
@@ -58,7 +60,8 @@ pub fn entry_data(body: &[u8], head: &[u8; ENTRY_HEAD]) -> Option<usize> {
     }
 }
 
-/// The topic and position of an entry record, read from its head alone; `None` for every other kind of record.
+/// Returns the topic and position from the header of an entry record, or `None` for any other kind
+/// of record.
 #[inline]
 pub fn entry_of(bytes: &[u8]) -> Option<(TopicId, Position)> {
     let (head, _) = bytes.split_first_chunk::<ENTRY_HEAD>()?;

@@ -3,7 +3,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A record that owns what [`Record`] borrows, so that proptest can make it.
+/// An owned version of [`Record`] that proptest can generate.
 #[derive(Clone, Debug)]
 struct Owned {
     kind: u8,
@@ -175,7 +175,7 @@ proptest! {
         let _ = entry_of(&bytes);
     }
 
-    /// A record cut anywhere is refused, unless the cut is inside the payload that ends it.
+    /// A truncated record is rejected, unless the truncation is inside its trailing payload.
     #[test]
     fn cut(o in owned(), at in any::<prop::sample::Index>()) {
         with(&o, |record| {
@@ -198,7 +198,7 @@ fn refusals() {
     let mut bytes = Record::TopicDeleted { topic: 9 }.to_vec();
     bytes.push(0);
     assert_eq!(Record::decode(&bytes), Err(Malformed::Trailing(1)));
-    // A count that the bytes cannot hold is refused before anything is allocated for it.
+    // A list count too large for the remaining bytes is rejected before any allocation.
     let mut bytes = Record::Acked {
         topic: 1,
         cursor: 1,

@@ -34,7 +34,7 @@ proptest! {
         }
     }
 
-    /// What comes back from a parse of the written bytes replays to the same state.
+    /// Blocks that are parsed back from their written bytes replay to the same state.
     #[test]
     fn replay_from_the_disk(ops in shard_ops(60)) {
         let run = run(&ops);
@@ -57,7 +57,7 @@ proptest! {
         for (record, at, byte) in hits {
             let n = bodies.len();
             let body = &mut bodies[record.index(n)];
-            // Hit the head, where it matters.
+            // Corrupt a byte in the record's header, where the damage has the most effect.
             let n = body.len().min(40);
             body[at.index(n)] = byte;
         }
@@ -100,7 +100,7 @@ fn failures_are_named() {
             found: 2
         })
     );
-    // Covered blocks may have holes.
+    // Blocks that the checkpoint covers may be missing.
     let blocks = [1, 3, 5].map(|seq| Ok(block(seq, &[])));
     assert_eq!(recover(Some(&bytes), blocks).unwrap().1, 5);
     let deleted = Record::TopicDeleted { topic: 2 }.to_vec();
@@ -139,7 +139,7 @@ fn failures_are_named() {
     );
 }
 
-/// A shard's changes written to a log that can crash.
+/// One broker lifetime: a shard that writes its changes to an in-memory log that can crash.
 struct Life {
     run: Run,
     wal: MemoryWal,
@@ -192,7 +192,7 @@ impl Life {
         }
     }
 
-    /// Every entry there is, read through the shard from the log.
+    /// Reads every existing entry from the log through the shard.
     fn read_all(&mut self) {
         let Self { run, wal, events } = self;
         for topic in run.state.topics.values() {
@@ -235,7 +235,8 @@ fn kept() -> impl Strategy<Value = Kept> {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
-    /// Lives that end in a crash: each begins with everything that was committed, from whatever checkpoint there was.
+    /// Runs several broker lifetimes that each end in a crash. Each recovers all committed data,
+    /// from whichever checkpoint exists.
     #[test]
     fn crashes(lives in vec((shard_ops(120), vec(kept(), 2)), 1..4), last in shard_ops(60)) {
         let wal = MemoryWal::new(3, 1, MemoryOptions::default(), None);
@@ -251,7 +252,8 @@ proptest! {
             let (state, last_seq) = recover_shard(&mut recovery).unwrap();
             prop_assert_eq!((&state, last_seq), (&replayed.0, replayed.1));
             prop_assert!(last_seq >= committed);
-            // What the topics held in committed blocks and still hold live is there.
+            // Every entry that was in a committed block, and that its topic still retains, must be
+            // recovered.
             let live = &life.run.state;
             for topic in live.topics.values() {
                 for at in life.run.entries.keys().filter(|key| key.0 == topic.id).map(|key| key.1) {
@@ -262,11 +264,11 @@ proptest! {
             }
             let mut run = Run::new(state, epoch, wal.next_seq());
             run.entries = std::mem::take(&mut life.run.entries);
-            // Deleted live, but the deletion was lost: not of interest here.
+            // Ignore topics that were deleted before the crash but whose deletion record was lost.
             run.state.topics.retain(|id, _| live.topics.contains_key(id));
             life = Life { run, wal, events: Vec::new() };
             life.read_all();
-            // The log must agree that they are gone.
+            // Write those deletions again, so that the log matches the state.
             for topic in replayed.0.topics.keys().filter(|id| !life.run.state.topics.contains_key(id)) {
                 life.run.shard.append(&Record::TopicDeleted { topic: *topic }).unwrap();
             }

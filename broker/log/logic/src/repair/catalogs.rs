@@ -1,5 +1,5 @@
-//! The catalogs in a check. Each is read when the checkpoint or a record names it, so a replay knows all topics and
-//! does not depend on the records that load them.
+//! Checks a shard's catalog files. Each catalog is read when the checkpoint or a record references
+//! it, so the replay knows all topics without relying on the records that load them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,7 +11,7 @@ use crate::sorted::{Rows, Tables};
 use crate::stored::StoredShard;
 use crate::wal::WalError;
 
-/// The catalogs that a shard needs, by their ids, each with what is wrong with it.
+/// The catalogs that a shard needs, by id, each with descriptions of its damage.
 #[derive(Default)]
 pub(super) struct Catalogs(BTreeMap<u64, Vec<String>>);
 
@@ -20,7 +20,7 @@ impl Catalogs {
         self.0.is_empty()
     }
 
-    /// Lines of a report.
+    /// Returns the damage descriptions of all catalogs, as lines for the report.
     pub(super) fn into_damage(self) -> impl Iterator<Item = String> {
         self.0.into_values().flatten()
     }
@@ -38,7 +38,7 @@ impl Catalogs {
         }
     }
 
-    /// Gives the live topics of a catalog to a replay.
+    /// Scans a catalog, adds its live topics to the replay in `salvage`, and records any damage.
     pub(super) async fn add(
         &mut self,
         reader: &Reader<'_, impl StoredShard>,
@@ -68,7 +68,8 @@ impl Catalogs {
     }
 }
 
-/// Adds the ledgers of the topics whose state is lost. Only an index tells of the entries that a sort has not copied.
+/// Adds to `found` the ledgers of topics whose state is lost. The table indexes are read for this,
+/// because only they list the entries that a sort left in their segments.
 pub(super) async fn find_ledgers(
     reader: &Reader<'_, impl StoredShard>,
     salvage: &Salvage,
@@ -84,7 +85,7 @@ pub(super) async fn find_ledgers(
                     let last = found.entry((row.topic, row.ledger)).or_default();
                     *last = (row.end().entry - 1).max(*last);
                 }
-                // The third pass names the damage.
+                // Ignore damaged index pages here. The third pass of the check reports them.
                 Ok(Some(_)) | Err(WalError::Corrupt { .. }) => {}
                 Err(error) => return Err(io::Error::other(error)),
             }
@@ -93,7 +94,8 @@ pub(super) async fn find_ledgers(
     Ok(())
 }
 
-/// Looks for lost names in all catalogs that still exist, newest first, whether or not the log knows of them.
+/// Searches all existing catalog files, newest first, for the names of topics whose state is lost.
+/// This includes catalogs that the log no longer references.
 pub(super) async fn find_names(
     reader: &Reader<'_, impl StoredShard>,
     salvage: &mut Salvage,

@@ -1,4 +1,5 @@
-//! The entries that a check has found intact: one bit for each entry, and 32 bytes for each ledger.
+//! Tracks the entries that a check has found intact, using one bit per entry and 32 bytes per
+//! ledger.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +11,18 @@ use crate::{Position, TopicId};
 struct Ledger {
     topic: TopicId,
     id: i64,
-    /// The first entry that is not trimmed, the first that is not sorted, and the one after the last.
+    /// The ids of the first untrimmed entry, the first unsorted entry, and the entry after the
+    /// last.
     first: u32,
     unsorted: u32,
     end: u32,
-    /// The bit of the first.
+    /// The index of the first untrimmed entry's bit in the bitmap.
     bit: usize,
 }
 
 impl Ledger {
-    /// The word and the mask of an entry's bit, if the ledger has the entry.
+    /// Returns the word index and mask of an entry's bit, or `None` if the ledger does not contain
+    /// the entry.
     fn place(&self, entry: i64) -> Option<(usize, u64)> {
         let entry = u32::try_from(entry).ok().filter(|it| *it < self.end)?;
         let bit = self.bit + entry.checked_sub(self.first)? as usize;
@@ -27,20 +30,21 @@ impl Ledger {
     }
 }
 
-/// See the module.
+/// A bitmap of the entries that a check has found intact.
 #[derive(Debug)]
 pub(super) struct Found {
-    /// All ledgers of the shard, in order.
+    /// All ledgers of the shard, sorted by topic and ledger id.
     ledgers: Vec<Ledger>,
     bits: Vec<u64>,
-    /// Bytes of the entries that are not sorted, by the rank of their ledger.
+    /// Total size in bytes of the intact unsorted entries, keyed by the ledger's index in
+    /// `ledgers`.
     log_bytes: BTreeMap<usize, u64>,
-    /// Their number, without the empty ones that stand for lost entries.
+    /// Number of intact entries, not counting the empty placeholders for lost entries.
     pub(super) entries: u64,
 }
 
 impl Found {
-    /// None of the entries of these topics.
+    /// Creates a bitmap for the ledgers of `topics`, with no entry marked as found.
     pub(super) fn new(topics: &Topics) -> Self {
         let (mut ledgers, mut bit) = (Vec::new(), 0);
         for topic in topics.outlines() {
@@ -64,19 +68,20 @@ impl Found {
         }
     }
 
-    /// The number of all ledgers.
+    /// Returns the total number of ledgers in the shard.
     pub(super) fn ledgers(&self) -> usize {
         self.ledgers.len()
     }
 
-    /// The number of ledgers before this one.
+    /// Returns the index (rank) of a ledger in the sorted list of all ledgers of the shard.
     pub(super) fn rank(&self, topic: TopicId, ledger: i64) -> Option<usize> {
         self.ledgers
             .binary_search_by_key(&(topic, ledger), |it| (it.topic, it.id))
             .ok()
     }
 
-    /// False if the entry was found before, or no topic has it.
+    /// Marks an entry as found intact. Returns false if it was already marked, or if no topic has
+    /// that entry.
     pub(super) fn add(&mut self, topic: TopicId, at: Position, len: usize) -> bool {
         if let Some(rank) = self.rank(topic, at.ledger)
             && let Some(ledger) = self.ledgers.get(rank)
@@ -107,7 +112,7 @@ impl Found {
         ledger.is_some_and(|it| self.is_set(it, at.entry))
     }
 
-    /// Bytes of a ledger's entries that are not sorted.
+    /// Returns the total size in bytes of a ledger's intact unsorted entries.
     pub(super) fn log_bytes(&self, topic: TopicId, ledger: i64) -> u64 {
         let bytes = self
             .rank(topic, ledger)
@@ -115,7 +120,7 @@ impl Found {
         bytes.copied().unwrap_or(0)
     }
 
-    /// The entries that were not found, in order.
+    /// Returns the ranges of entries that were not found intact, in order.
     pub(super) fn missing(&self) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for ledger in &self.ledgers {

@@ -1,14 +1,17 @@
-//! Finds the damage in a [stored shard](StoredShard), and makes the blocks, tables and checkpoint that replace it.
+//! Finds the damage in a [stored shard](StoredShard), and produces the blocks, tables and
+//! checkpoint that repair it.
 //!
-//! A check has four passes, none of which writes:
-//! 1. [`replay`]: the newest intact checkpoint, the [`catalogs`] and the later records give the topics and their index.
-//! 2. [`verify`]: every block is read.
-//! 3. [`tables`]: every page of an index and every live piece is read.
-//! 4. [`search`]: if entries were not found intact, all files are searched for copies. An entry without one is lost.
+//! A check has four read-only passes:
+//! 1. [`replay`]: rebuilds the topics and their index from the newest intact checkpoint, the
+//!    [`catalogs`] and the later records.
+//! 2. [`verify`]: reads every block.
+//! 3. [`tables`]: reads every index page and every live entry range (piece) of the sorted tables.
+//! 4. [`search`]: if some entries were not found intact, searches all files for copies. An entry
+//!    without a copy is lost.
 //!
-//! A repair ([`rescue`]) then copies the unsorted entries out of the damaged segments to the end of the log, and
-//! replaces the damaged tables ([`rebuild`]). For a lost entry it writes an empty one: positions and cursors stay valid,
-//! and dispatch skips it.
+//! A repair ([`rescue`]) then copies the unsorted entries from the damaged segments to the end of
+//! the log, and replaces the damaged tables ([`rebuild`]). It writes an empty entry in place of
+//! each lost entry, so positions and cursors stay valid, and the dispatcher skips that entry.
 
 mod catalogs;
 mod found;
@@ -45,35 +48,36 @@ pub const LOST_AND_FOUND: &str = "pulsar/lost-found";
 /// Consecutive lost entries of one ledger.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lost {
-    /// The name that the log has for their topic.
+    /// The name of the entries' topic, as stored in the log.
     pub topic: String,
-    /// The first of them.
+    /// The position of the first lost entry.
     pub first: Position,
-    /// The last of them.
+    /// The position of the last lost entry.
     pub last: Position,
-    /// The subscriptions that have not acknowledged all of them.
+    /// The subscriptions that have not acknowledged all of the lost entries.
     pub waiting: Vec<String>,
 }
 
-/// What a check found in one shard.
+/// The findings of a check of one shard.
 #[derive(Debug, Default)]
 pub struct Report {
-    /// What is wrong with its files, a sentence each.
+    /// Descriptions of the damage to the shard's files, one sentence each.
     pub damage: Vec<String>,
-    /// The entries that a repair gives up.
+    /// The lost entries, which a repair replaces with empty ones.
     pub lost: Vec<Lost>,
-    /// Records of unknown content are lost, which may have been further entries.
+    /// Whether records of unknown content are lost, so that further entries may be missing.
     pub may_lose_more: bool,
-    /// What else a repair gives up or makes, a sentence each.
+    /// Descriptions of other state that a repair discards or creates, one sentence each.
     pub changes: Vec<String>,
-    /// An unfinished write at the end of the log. It is no damage: a start cuts it off.
+    /// An incomplete write at the end of the log. This is not damage, because recovery truncates
+    /// it.
     pub torn: Option<TornTail>,
-    /// The entries that are intact.
+    /// Number of intact entries.
     pub entries: u64,
 }
 
 impl Report {
-    /// The number of entries that a repair gives up.
+    /// Returns the number of lost entries.
     pub fn lost_entries(&self) -> u64 {
         let count = |run: &Lost| run.last.entry.abs_diff(run.first.entry) + 1;
         self.lost.iter().map(count).sum()
@@ -85,40 +89,43 @@ impl Report {
     }
 }
 
-/// What a check needs to know beside the files.
+/// The environment for a check or repair: time, memory limit, topic placement and progress
+/// reporting.
 pub struct Context<'a> {
-    /// The wall clock, milliseconds since 1970.
+    /// The current time, in milliseconds since the Unix epoch.
     pub now_ms: u64,
-    /// The limit of the command's memory, bytes.
+    /// The command's memory limit, in bytes.
     pub memory: u64,
     /// Maps a topic's name to its shard.
     pub shard_of: &'a dyn Fn(&str) -> u32,
-    /// Receives a description of the work, the bytes done and the total bytes.
+    /// Progress callback. Receives a description of the work, the bytes done and the total bytes.
     pub progress: &'a dyn Fn(&str, u64, u64),
 }
 
-/// A shard that was checked.
+/// The result of checking a shard, with the state needed to repair it.
 #[derive(Debug)]
 pub struct Checked {
-    /// What was found.
+    /// The damage and lost entries that the check found.
     pub report: Report,
-    /// What a repair may write: the newest format, unless this is changed.
+    /// The storage format that a repair writes. Defaults to the newest format.
     pub format: Format,
-    /// A repair then writes catalogs too, so that the next start takes no more memory than the last.
+    /// Whether the shard has catalogs. If so, a repair writes catalogs too, so that the next start
+    /// needs no more memory than the last.
     has_catalogs: bool,
     next_seq: u64,
     topics: Topics,
     verified: Verified,
     findings: Findings,
     salts: Salts,
-    /// The entries that are not intact where the index has them. Some may have copies.
+    /// The entries that are not intact at their indexed location. Some may have intact copies
+    /// elsewhere.
     missing: Vec<Run>,
 }
 
-/// Reads all files of a shard, and changes none.
+/// Checks all files of a shard, without changing any.
 ///
 /// # Errors
-/// If a file cannot be read for another reason than damage.
+/// Fails if a file cannot be read for a reason other than damage.
 pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Checked> {
     let inventory = stored.inventory();
     let (shard, name, proven) = (inventory.shard, &inventory.name, inventory.proven);
@@ -175,13 +182,13 @@ pub async fn check(stored: &impl StoredShard, cx: &Context<'_>) -> io::Result<Ch
 }
 
 impl Checked {
-    /// A block number above all that the shard is known to have had.
+    /// Returns a block number higher than any that the shard is known to have used.
     pub fn next_seq(&self) -> u64 {
         self.next_seq
     }
 
-    /// The shard's topics as they are after a repair. Of a stored topic this has only the name, the ledgers, and what
-    /// ties it to a compacted view.
+    /// Iterates over the shard's topics as they will be after a repair. For a topic stored in a
+    /// catalog, only the name, the ledgers and the link to its compacted view are included.
     pub fn topics(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.topics.outlines()
     }
@@ -204,7 +211,8 @@ impl Checked {
     }
 }
 
-/// [`adopt`] for all that a replay has assumed.
+/// Calls [`adopt`] for each assumption that the replay made about lost records, and returns the
+/// descriptions.
 fn adopt_all(
     state: &mut ShardState,
     stored: &Outlines,
@@ -230,7 +238,8 @@ fn adopt_all(
     changes.flatten().collect()
 }
 
-/// Describes a replay's assumption, and names a topic that has lost its name. `None` if the topic was deleted later.
+/// Describes an assumption that the replay made, and assigns a new name to a topic whose name is
+/// lost. Returns `None` if the topic was later deleted.
 fn adopt(
     state: &mut ShardState,
     assumed: Assumed,
@@ -269,7 +278,7 @@ fn adopt(
     ))
 }
 
-/// [`describe`] for runs that are in order.
+/// Calls [`describe`] for each range of lost entries. `runs` must be sorted.
 async fn describe_all(
     runs: &[Run],
     topics: &Topics,

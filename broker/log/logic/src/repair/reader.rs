@@ -1,4 +1,4 @@
-//! Reads the files of tables, whatever is damaged in them.
+//! Reads table files while tolerating any damage in them.
 
 use std::cell::RefCell;
 use std::io;
@@ -16,23 +16,25 @@ use crate::stored::rows::whole_piece;
 use crate::stored::{Intact, StoredShard};
 use crate::wal::WalError;
 
-/// A search reads one part in so many of the command's memory at a time.
+/// A search reads `1 / WINDOW_PARTS` of the command's memory limit at a time.
 const WINDOW_PARTS: u64 = 128;
 
-/// The salt of each table's data files, as far as a row or a header has told it.
+/// The checksum salt of each table's data files by table id, for those learned so far from an index
+/// row or a file header.
 pub(super) type Salts = FxHashMap<u64, u32>;
 
-/// The files of a shard. A missing one reads as an empty one, and what the disk or the bucket has lost as zeros.
+/// Damage-tolerant reader of a shard's files. A missing file reads as empty, and ranges lost by the
+/// disk or the bucket read as zeros.
 pub(super) struct Reader<'a, S> {
     pub(super) stored: &'a S,
     pub(super) salts: RefCell<Salts>,
 }
 
-/// What is left of a piece.
+/// The intact entries recovered from one entry range (piece) of a table.
 pub(super) struct Remains {
     /// The intact entries, in order.
     entries: Vec<(Position, Bytes)>,
-    /// Whether a broker can read all entries.
+    /// Whether the piece is undamaged, so that a broker can read all its entries.
     pub(super) is_whole: bool,
 }
 
@@ -42,13 +44,14 @@ impl Remains {
         self.entries.get(index).map(|(_, data)| data)
     }
 
-    /// Bytes of the intact entries.
+    /// Returns the total size of the intact entries, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         self.entries.iter().map(|(_, data)| data.len() as u64).sum()
     }
 }
 
-/// A row for the one intact entry in `record`, whose offset counts from byte `base` of a file.
+/// Builds an index row for `record` if it is an intact entry. The record's offset is relative to
+/// byte `base` of `file`.
 pub(super) fn row_of(record: &Piece, (file, base): (FileId, i64), salt: u32) -> Option<Row> {
     let (topic, at, data) = intact_entry(record)?;
     Some(Row {
@@ -65,7 +68,8 @@ pub(super) fn row_of(record: &Piece, (file, base): (FileId, i64), salt: u32) -> 
     })
 }
 
-/// The records in `bytes`, found as in a damaged block. Their offsets include the length of a block's header.
+/// Finds the records in `bytes` by salvaging them as from a damaged block. The returned offsets
+/// include the length of a block header.
 fn records(bytes: &[u8], salt: u32) -> Vec<Piece> {
     if bytes.iter().all(|byte| *byte == 0) {
         return Vec::new();
@@ -88,7 +92,7 @@ impl<'a, S: StoredShard> Reader<'a, S> {
         self.stored.size(file).await.map_err(io::Error::other)
     }
 
-    /// What is wrong with the objects of a file, as lines of a report.
+    /// Verifies the bucket objects of a file, and returns a report line for each problem.
     pub(super) async fn verify(&self, file: FileId) -> io::Result<Vec<String>> {
         let found = self.stored.verify(file).await.map_err(io::Error::other)?;
         let line = |what| format!("{}: {what}", self.stored.name(file));
@@ -144,7 +148,7 @@ impl<'a, S: StoredShard> Reader<'a, S> {
         })
     }
 
-    /// Calls `visit` with a row for each intact entry of each data file.
+    /// Scans all sorted data files, and calls `visit` with an index row for each intact entry.
     pub(super) async fn each_entry(
         &self,
         cx: &Context<'_>,
@@ -163,16 +167,17 @@ impl<'a, S: StoredShard> Reader<'a, S> {
             done += size;
             let header = self.bytes(file, 0, DATA_HEADER_LEN).await?;
             let known = self.salts.borrow().get(&table).copied();
-            // The damage of the header may have spared its salt.
+            // If the salt is unknown, take it from the damaged header, where it may have survived.
             let salt = known.unwrap_or_else(|| u32_at(&header, 8));
-            // A row has 32 bits for an offset.
+            // Limit the search to 4 GiB, because an index row stores a 32-bit offset.
             let size = size.min(u32::MAX.into());
             self.search_file((file, size), salt, cx, &mut visit).await?;
         }
         Ok(())
     }
 
-    /// Goes through a data file in windows. Each begins after the last intact entry, and grows until it has one.
+    /// Searches a data file for intact entries, one window at a time. Each window starts after the
+    /// last intact entry, and grows until it contains one.
     async fn search_file(
         &self,
         (file, size): (FileId, u64),
@@ -189,7 +194,8 @@ impl<'a, S: StoredShard> Reader<'a, S> {
             if !is_last && window == least {
                 raw.truncate(whole_frames(&raw));
             }
-            // A frame may begin with zeros.
+            // Skip leading zeros, except for the last few, because a record's frame may begin with
+            // zero bytes.
             let mut next = at + zeros.saturating_sub(FRAME_LEN) as u64;
             let base = (file, at.cast_signed() - HEADER_LEN as i64);
             for row in records(&raw, salt)
@@ -209,7 +215,8 @@ impl<'a, S: StoredShard> Reader<'a, S> {
     }
 }
 
-/// The length of the records that end within `bytes`. One that is cut off would be searched as damage, which is slow.
+/// Returns the length of the complete records at the start of `bytes`. A truncated record would be
+/// treated as damage, which is slow to search.
 fn whole_frames(bytes: &[u8]) -> usize {
     let next = |at: &usize| {
         Some(at + FRAME_LEN + u32_at(bytes, *at) as usize).filter(|end| *end <= bytes.len())

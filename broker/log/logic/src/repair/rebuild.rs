@@ -1,8 +1,9 @@
-//! Replaces the tables that a repair cannot keep.
+//! Rebuilds the sorted tables that a repair cannot keep.
 //!
-//! A table is written anew if one of its files is damaged or goes, or if the bytes before one of its pieces have
-//! changed. Whole pieces in sound files stay where they are, so that mostly only the index is written. The new
-//! table has no schedule: a broker makes one when a subscription needs it.
+//! A table is rewritten if one of its files is damaged or will be removed, or if the cumulative
+//! byte offset of one of its pieces (entry ranges) has changed. Intact pieces in undamaged files
+//! stay in place, so usually only the index is written. The new table has no schedule of delayed
+//! entries; the broker builds one when a subscription needs it.
 
 use std::io;
 use std::ops::Range;
@@ -21,10 +22,11 @@ use crate::stored::StoredShard;
 use crate::stored::rows::{MergedRows, numbers, sorted_part};
 use crate::wal::WalError;
 
-/// A new data file ends at this size, bytes.
+/// A new data file is closed at this size, in bytes.
 const FILE_BYTES: u64 = 64 << 20;
 
-/// For each ledger by its [rank](super::found::Found::rank), the bytes of its sorted entries that are not trimmed.
+/// The size in bytes of each ledger's untrimmed sorted entries, indexed by the ledger's
+/// [rank](super::found::Found::rank).
 pub(super) type SortedBytes = Vec<u64>;
 
 fn bytes_of<'a>(bytes: &'a mut [u64], verified: &Verified, row: &Row) -> io::Result<&'a mut u64> {
@@ -33,7 +35,7 @@ fn bytes_of<'a>(bytes: &'a mut [u64], verified: &Verified, row: &Row) -> io::Res
     rank.and_then(|it| bytes.get_mut(it)).ok_or_else(unknown)
 }
 
-/// The rebuilding of one shard's tables.
+/// State for rebuilding one shard's sorted tables during a repair.
 pub(super) struct Rebuild<'a, S, D> {
     pub(super) reader: &'a Reader<'a, S>,
     pub(super) to: &'a Target<'a, D>,
@@ -41,12 +43,13 @@ pub(super) struct Rebuild<'a, S, D> {
     pub(super) verified: &'a Verified,
     pub(super) findings: &'a Findings,
     pub(super) copies: &'a mut Copies,
-    /// As far as the tables were gone through.
+    /// The sorted bytes of each ledger in the tables processed so far.
     pub(super) bytes: SortedBytes,
 }
 
 impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
-    /// Writes the new tables. Returns all tables as they are afterwards.
+    /// Writes the replacement tables. Returns the resulting list of tables and each ledger's sorted
+    /// bytes.
     pub(super) async fn run(mut self, cx: &Context<'_>) -> io::Result<(Tables, SortedBytes)> {
         let (old, mut new) = (self.topics.tables().all(), self.topics.tables().clone());
         let ids = self.reader.list().await?.into_iter().chain(new.files());
@@ -82,8 +85,9 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
         }
     }
 
-    /// The adjacent tables that become one, which also takes the entries without a row, and its sorts. These entries
-    /// were in the tables with a damaged index; if records are lost, they may belong anywhere.
+    /// Returns the range of adjacent tables to merge into one, and its range of sort numbers. That
+    /// table also receives the entries whose index rows are lost. Those entries were in the tables
+    /// with a damaged index or, if log records are lost, possibly in any table.
     fn joined(&self) -> Option<(Range<usize>, (u64, u64))> {
         let (tables, findings) = (self.topics.tables().all(), self.findings);
         if findings.contradict {
@@ -96,20 +100,21 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
         Some((first..last + 1, sorts))
     }
 
-    /// Whether pieces may stay in a file.
+    /// Returns whether a file is undamaged and will be kept, so that table entries may stay in it.
     fn is_sound(&self, file: FileId) -> bool {
         let goes = |id| self.verified.damaged.contains(&id);
         !self.findings.bad.contains_key(&file) && !file.as_segment().is_some_and(goes)
     }
 
-    /// Bytes of the trimmed entries of a row's ledger.
+    /// Returns the size in bytes of the trimmed entries in the ledger of `row`.
     fn trimmed_bytes(&self, row: &Row) -> u64 {
         let ledgers = self.topics.ledgers(row.topic);
         let ledger = ledgers.as_ref().and_then(|it| it.ledger(row.ledger));
         ledger.map_or(0, |ledger| ledger.trimmed.bytes)
     }
 
-    /// Whether the tables can stay as they are. If so, their bytes are counted.
+    /// Returns whether `tables` can be kept unchanged. If so, adds their bytes to the per-ledger
+    /// totals.
     async fn keeps(&mut self, tables: &[Arc<Table>]) -> io::Result<bool> {
         let is_sound = |table: &Arc<Table>| {
             !self.findings.inexact.contains(&table.id) && table.files().all(|it| self.is_sound(it))
@@ -132,7 +137,8 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
         Ok(true)
     }
 
-    /// The next row of the intact pages. Damage that the check has not seen is an error: no gap stands for its rows.
+    /// Returns the next index row, skipping pages that the check found damaged. New damage is an
+    /// error, because no recorded gap would replace its rows.
     async fn next_row(&self, rows: &mut MergedRows) -> io::Result<Option<Row>> {
         loop {
             match rows.next(self.reader).await {
@@ -186,7 +192,8 @@ impl<S: StoredShard, D: Disk> Rebuild<'_, S, D> {
         writer.finish(sorts, level).await.map_err(io::Error::other)
     }
 
-    /// Adds the `wanted` entries of a row. `file_bytes` is `None` if no table lists the row's file.
+    /// Adds the `wanted` entries of an index row to the new table. `file_bytes` is the size of the
+    /// row's file, or `None` if no table lists that file.
     async fn write_piece(
         &mut self,
         row: &Row,

@@ -1,4 +1,5 @@
-//! The first pass of a check: the topics of a shard, from its checkpoint and whatever is left of the records after it.
+//! The first pass of a check: rebuilds a shard's topics from its checkpoint and the surviving
+//! records after it.
 
 use std::io;
 
@@ -17,7 +18,8 @@ use crate::stored::StoredShard;
 use crate::wal::WalError;
 use crate::{Damage, Record};
 
-/// Returns also whether the shard has catalogs.
+/// Replays the shard's log, tolerating damage. Returns the recovered state, and whether the shard
+/// has catalogs.
 pub(super) async fn replay(
     reader: &Reader<'_, impl StoredShard>,
     cx: &Context<'_>,
@@ -26,7 +28,7 @@ pub(super) async fn replay(
     let mut replay = once(reader, LastEntries::new(), cx).await?;
     let mut orphans = replay.salvage.take_orphans();
     if replay.salvage.has_lost() {
-        // Sorted files may have ledgers, and whole topics, of which no record is left.
+        // Sorted files may hold ledgers, or even whole topics, for which no log record survives.
         reader
             .each_entry(cx, |row| {
                 let last = orphans.entry((row.topic, row.ledger)).or_default();
@@ -122,7 +124,7 @@ struct Replay {
     catalogs: Catalogs,
     salvage: Salvage,
     notes: Vec<String>,
-    /// The range of blocks with records of unknown content that is not in the notes yet.
+    /// A range of blocks with unreadable records that has not been added to `notes` yet.
     unknown: Option<(u64, u64)>,
 }
 
@@ -153,7 +155,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Loads the topics that a record changes. One is still stored only if the record that has loaded it is lost.
+    /// Loads the topics that a record modifies from their catalogs. This is needed only if the
+    /// record that originally loaded a topic is lost.
     async fn load_for(
         &mut self,
         piece: &Piece,
@@ -175,7 +178,8 @@ impl Replay {
     fn apply(&mut self, piece: &Piece, record: Result<Record<'_>, Damage>, seq: u64) {
         let record = match (piece.condition, entry_of(&piece.body)) {
             (Condition::Intact, _) => record,
-            // A correction can be wrong, so the bytes of a message are never guessed: it only keeps its position.
+            // A single-byte correction can be wrong, so never apply it to message data. The entry
+            // only keeps its position.
             (Condition::Corrected, Some(_)) => return self.keep_position(piece, seq),
             (Condition::Corrected, None) => record,
             (Condition::Damaged, _) => {
@@ -191,7 +195,8 @@ impl Replay {
         }
     }
 
-    /// Adds a damaged entry to the index, if its head has the position that the index expects.
+    /// Adds a damaged entry to the index as an empty entry, if its header has the position that the
+    /// index expects.
     fn keep_position(&mut self, piece: &Piece, seq: u64) {
         let head = entry_of(&piece.body).filter(|(topic, at)| self.salvage.expects(*topic, *at));
         let Some((topic, at)) = head else {
@@ -204,11 +209,13 @@ impl Replay {
             entry,
             data,
         };
-        // A damaged copy does not apply. Its entry keeps the earlier location, which may still exist.
+        // Ignore the error for a damaged copy of an existing entry. That entry keeps its earlier
+        // location, which may still exist.
         let _ = self.salvage.apply(empty, seq, piece.offset);
     }
 
-    /// Notes that these blocks had records of unknown content.
+    /// Records that the blocks from `first` to `last` contained records of unknown content that are
+    /// now lost.
     fn lose(&mut self, first: u64, last: u64) {
         self.salvage.lose();
         match &mut self.unknown {

@@ -1,4 +1,4 @@
-//! The repair of a shard that was checked.
+//! Repairs a shard after it has been checked.
 
 use std::io;
 
@@ -24,13 +24,14 @@ use crate::stored::{Span, StoredShard};
 use crate::wal::Checkpoint;
 use crate::{Feature, Format, Position, Record, ShardConfig, ShardLog, TopicId, TopicState};
 
-/// Where a repair writes its tables, and with which numbers it continues the shard.
+/// The destination for a repair's new tables, and the epoch and numbers with which it continues the
+/// shard.
 pub struct Target<'a, D> {
-    /// Takes the files of new tables. It is never read.
+    /// The disk to which new table files are written. It is never read.
     pub tables: &'a D,
     /// The epoch of the new blocks.
     pub epoch: u64,
-    /// A random number for the new blocks and tables.
+    /// The random nonce for the new blocks, which also seeds the new tables' checksums.
     pub nonce: u64,
     /// The number of the first new block: at least [`Checked::next_seq`].
     pub first_seq: u64,
@@ -38,24 +39,27 @@ pub struct Target<'a, D> {
     pub first_table: u64,
 }
 
-/// What a layout has to store, after the new blocks and tables, to make a repair count.
+/// The output of a repair. After writing the new blocks and tables, the storage backend must store
+/// this to commit the repair.
 #[derive(Debug)]
 pub struct Repaired {
     /// The shard's tables and catalogs.
     pub tables: Tables,
-    /// Its state as of the last new block, or of the number before [`Target::first_seq`] if there is none.
+    /// The shard's state as of the last new block or, if there is none, as of the block before
+    /// [`Target::first_seq`].
     pub checkpoint: Checkpoint,
-    /// The old segments that stay, each up to its last block.
+    /// The old segments that are kept, each with its block range.
     pub kept: Vec<Span>,
     /// The damaged segments, and the table files that no table needs.
     pub replaced: Vec<FileId>,
 }
 
 impl Checked {
-    /// Writes what replaces the damaged files, and changes none of the old ones. `append` gets the new blocks in order.
+    /// Writes the replacements for the damaged files, without changing any existing file. `append`
+    /// receives the new blocks in order.
     ///
     /// # Errors
-    /// Those of the reads and writes, or if something cannot be read that the check has read.
+    /// Fails if a read or write fails, or if data that the check could read has become unreadable.
     pub async fn repair(
         mut self,
         stored: &impl StoredShard,
@@ -121,13 +125,13 @@ impl Checked {
     }
 }
 
-/// The topics as a repair leaves them. Each is mended on its way into a catalog or the checkpoint.
+/// Produces the repaired state of each topic as it is written into a catalog or the checkpoint.
 struct Mended<'a, S> {
     reader: &'a Reader<'a, S>,
     topics: &'a Topics,
     found: &'a Found,
     sorted: SortedBytes,
-    /// Those that have lost an entry.
+    /// The topics that have lost at least one entry.
     with_losses: TopicIds,
 }
 
@@ -150,7 +154,8 @@ impl<S: StoredShard> Mended<'_, S> {
         topic
     }
 
-    /// Writes the topics that can be stored into new catalogs, with numbers above those of the files that are `listed`.
+    /// Writes all eligible topics into new catalogs, whose numbers are higher than those of the
+    /// `listed` files.
     async fn store_idle(
         &self,
         tables: &mut Tables,
@@ -172,7 +177,7 @@ impl<S: StoredShard> Mended<'_, S> {
         storer.flush().await.map_err(io::Error::other)
     }
 
-    /// The checkpoint with all topics that `tables` do not store.
+    /// Encodes a checkpoint with all topics that are not stored in a catalog of `tables`.
     async fn checkpoint(&self, format: Format, upto: u64, tables: &Tables) -> io::Result<Vec<u8>> {
         let mut encoder = Encoder::with_format(format, upto, self.topics.next_topic(), tables, 0);
         let catalogs = tables.catalog_list().iter();
@@ -187,8 +192,9 @@ impl<S: StoredShard> Mended<'_, S> {
     }
 }
 
-/// A replay gives an entry whose record is lost no bytes, and a place beside a later record. If such an entry has a
-/// copy, the segment of that place is replaced too, so that all extents have their true sizes afterwards.
+/// Marks segments with guessed entry locations for replacement. Replay gives an entry whose record
+/// is lost a size of zero and the location of a later record. If such an entry has a copy,
+/// replacing that segment ensures that all extents end up with their true sizes.
 fn replace_guessed(verified: &mut Verified, topics: &Topics, copies: &Copies) {
     for row in &copies.rows {
         let ledgers = topics.unsorted(row.topic);
@@ -205,7 +211,8 @@ fn span_of(segments: &[Span], seq: u64) -> Option<&Span> {
     span.seqs().contains(&seq).then_some(span)
 }
 
-/// A further disk failure must not leave the index pointing into a file that is removed.
+/// Checks that no extent points into a segment that the repair removes, which a new disk failure
+/// during the repair could cause.
 fn check_extents(topics: &Topics, kept: &[Span], first_seq: u64) -> io::Result<()> {
     for topic in topics.outlines() {
         let mut extents = topic.ledgers.ledgers().flat_map(|it| it.extents.iter());
@@ -222,7 +229,7 @@ struct Copier<A> {
     log: ShardLog,
     append: A,
     topics: Topics,
-    /// For each topic, the block and the position of the entry that was copied last.
+    /// For each topic, the block and position of the most recently copied entry.
     last: FxHashMap<TopicId, (u64, Position)>,
 }
 
@@ -243,7 +250,8 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
     }
 
     async fn copy(&mut self, topic: TopicId, at: Position, data: &[u8]) -> io::Result<()> {
-        // Readers scan a block only forwards.
+        // Start a new block if the entry is out of order, because readers scan a block only
+        // forwards.
         let open = self.log.open_seq();
         if self
             .last
@@ -263,7 +271,8 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         self.write().await
     }
 
-    /// Copies the intact entries that the index has in these segments.
+    /// Copies the intact entries that the index locates in the given segments to the end of the
+    /// log.
     async fn copy_live(
         &mut self,
         stored: &impl StoredShard,
@@ -281,8 +290,8 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         Ok(())
     }
 
-    /// Appends a copy of each missing entry that is not sorted: an empty one if it is lost. Returns the topics that have
-    /// lost any entry.
+    /// Appends a copy of each missing unsorted entry, or an empty entry if it is lost. Returns the
+    /// topics that have lost any entry.
     async fn replace_missing(
         &mut self,
         missing: &[Run],
@@ -309,7 +318,7 @@ impl<A: AsyncFnMut(Block) -> io::Result<()>> Copier<A> {
         Ok(with_losses)
     }
 
-    /// Writes the blocks that are sealed.
+    /// Passes all sealed blocks to the `append` callback.
     async fn write(&mut self) -> io::Result<()> {
         while let Some(block) = self.log.next_write() {
             let seq = block.seq();

@@ -1,4 +1,5 @@
-//! Searches all files of a shard for entries that are not intact where the index has them, or that no index has.
+//! Searches all files of a shard for copies of entries that are damaged at their indexed location
+//! or missing from the index.
 
 use std::io;
 
@@ -13,21 +14,22 @@ use crate::sorted::Row;
 use crate::stored::StoredShard;
 use crate::{Position, TopicId};
 
-/// Adjacent entries that were found are read together, up to about so many bytes.
+/// Adjacent entries found by a search are read together, up to about this many bytes.
 const RUN_BYTES: u32 = 128 << 10;
 
-/// Consecutive entries of one ledger: their topic, the first and the last.
+/// A range of consecutive entries in one ledger: topic id, first position and last position.
 pub(super) type Run = (TopicId, Position, Position);
 
-/// What a search goes through, and what it wants.
+/// A search of a shard's files for intact copies of missing entries.
 pub(super) struct Search<'a, S> {
     pub(super) reader: &'a Reader<'a, S>,
-    /// In order.
+    /// The ranges of entries to search for, in sorted order.
     pub(super) missing: &'a [Run],
 }
 
 impl<S: StoredShard> Search<'_, S> {
-    /// Adds the missing entries that have an intact copy to `found`, and calls `visit` with a row for each.
+    /// Adds each missing entry that has an intact copy to `found`, and calls `visit` with an index
+    /// row for that copy.
     pub(super) async fn run(
         &self,
         found: &mut Found,
@@ -41,7 +43,7 @@ impl<S: StoredShard> Search<'_, S> {
             let (topic, at, missing) = (row.topic, row.start(), self.missing);
             let next = missing.partition_point(|(of, _, last)| (*of, *last) < (topic, at));
             let is_missing = |(of, first, _): &Run| *of == topic && *first <= at;
-            // An empty entry is what an earlier repair has put in the place of a lost one.
+            // Skip empty entries, which an earlier repair wrote in place of lost ones.
             if row.bytes > 0
                 && missing.get(next).is_some_and(is_missing)
                 && found.add(topic, at, row.bytes as usize)
@@ -62,7 +64,7 @@ impl<S: StoredShard> Search<'_, S> {
         Ok(())
     }
 
-    /// Where the missing entries are.
+    /// Searches for the missing entries and returns the locations of their intact copies.
     pub(super) async fn copies(&self, topics: &Topics, cx: &Context<'_>) -> io::Result<Copies> {
         let mut rows: Vec<Row> = Vec::new();
         self.run(&mut Found::new(topics), cx, |row| {
@@ -83,16 +85,16 @@ impl<S: StoredShard> Search<'_, S> {
     }
 }
 
-/// The copies that a search has found.
+/// The locations of the intact copies that a search has found.
 pub(super) struct Copies {
-    /// In order.
+    /// Index rows for the copies, sorted by topic and position.
     pub(super) rows: Vec<Row>,
-    /// The piece that was read last, and the index of its row.
+    /// Cache of the most recently read entries, with the index of their row in `rows`.
     last: Option<(usize, Remains)>,
 }
 
 impl Copies {
-    /// The bytes of an entry that was missing; none if it is lost.
+    /// Reads a missing entry from its copy. Returns empty bytes if the entry is lost.
     pub(super) async fn get(
         &mut self,
         reader: &Reader<'_, impl StoredShard>,

@@ -1,4 +1,5 @@
-//! The third pass of a check: reads every page of the indexes and every live piece.
+//! The third pass of a check: reads every index page and every live entry range (piece) of the
+//! sorted tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,18 +16,19 @@ use crate::stored::rows::{numbers, sorted_part};
 use crate::wal::WalError;
 use crate::{Ledgers, Position, TopicId};
 
-/// What is wrong with the tables of a shard.
+/// The damage found in a shard's sorted tables.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
-    /// The files that are damaged or missing, each with the number of findings.
+    /// The damaged or missing files, each with the number of problems found in it.
     pub(super) bad: BTreeMap<FileId, usize>,
-    /// The damaged pages of indexes: the name of the file and the offset.
+    /// The damaged index pages, as file name and offset.
     pub(super) bad_pages: BTreeSet<(PathBuf, u64)>,
-    /// The ids of tables whose rows are to be made anew, even if their files are intact.
+    /// The ids of tables whose index rows must be rebuilt even if their files are intact.
     pub(super) inexact: BTreeSet<u64>,
-    /// Rows without a location for the sorted entries that no intact row has, in order.
+    /// Placeholder rows without a location, in order, for the sorted entries that no intact index
+    /// row covers.
     pub(super) gaps: Vec<Row>,
-    /// The tables are not those that the topics' state expects, because records are lost.
+    /// Whether the tables contradict the topics' state because log records are lost.
     pub(super) contradict: bool,
 }
 
@@ -111,7 +113,8 @@ struct Pass<'a, S> {
     report: &'a mut Report,
     findings: Findings,
     ids: TopicIds,
-    /// For each of those, the end of its last row so far and that row's time.
+    /// For each topic in `ids`, the end position and storage time of its last index row seen so
+    /// far.
     ends: Vec<(Position, u64)>,
 }
 
@@ -121,11 +124,11 @@ impl<S: StoredShard> Pass<'_, S> {
             .get_mut(self.ids.rank(topic).checked_sub(1)? as usize)
     }
 
-    /// Notes damage at a place of a file.
+    /// Reports damage at an offset in a file.
     fn name(&mut self, file: FileId, offset: u64, what: &str) {
         let named = self.findings.bad.entry(file).or_default();
         *named += 1;
-        // The second pass has named the damage of a segment.
+        // Do not report a segment's damage again if the second pass has already reported it.
         let is_known = |id| self.verified.damaged.contains(&id);
         if file.as_segment().is_some_and(is_known) {
             return;
@@ -137,7 +140,7 @@ impl<S: StoredShard> Pass<'_, S> {
         });
     }
 
-    /// Notes what is wrong with a file as a whole. No places in it are named afterwards.
+    /// Reports a problem with a whole file, and suppresses further reports about offsets in it.
     fn name_file(&mut self, file: FileId, what: &str) {
         self.findings.bad.insert(file, NAMED_MAX + 1);
         let line = format!("{} {what}", self.reader.stored.name(file));
@@ -195,7 +198,8 @@ impl<S: StoredShard> Pass<'_, S> {
                 let what = "a record of the piece that begins here does not match its checksum";
                 self.name(row.file, row.offset.into(), what);
             }
-            // The sizes of entries from format 1 are estimates, and removed entries have lost theirs.
+            // A size mismatch is not damage: entry sizes from format 1 are estimates, and purged
+            // entries no longer have a size.
             true if piece.bytes() != u64::from(row.bytes) => {
                 self.findings.inexact.insert(table.id);
             }
@@ -210,7 +214,8 @@ impl<S: StoredShard> Pass<'_, S> {
         Ok(())
     }
 
-    /// Notes the sorted entries between the topic's last row and `next` as a gap. They were stored by `stored_ms`.
+    /// Records the sorted entries between the topic's last index row and `next` as a gap in the
+    /// index. Those entries were stored no later than `stored_ms`.
     fn skip_to(&mut self, topic: TopicId, ledgers: &Ledgers, next: Position, stored_ms: u64) {
         let last = self.end_of(topic).copied();
         let (end, last_ms) = last.unwrap_or((Position::EARLIEST, 0));

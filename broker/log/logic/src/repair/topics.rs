@@ -1,4 +1,5 @@
-//! The topics of a shard after the replay of a check. They stay packed or stored, and are decoded one at a time.
+//! The topics of a shard after a check has replayed its log. To save memory they stay packed or in
+//! their catalogs, and are decoded one at a time.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,13 +11,13 @@ use crate::sorted::{Disk, Tables};
 use crate::wal::WalError;
 use crate::{Ledgers, ShardState, TopicId, TopicState};
 
-/// See the module.
+/// The topics of a checked shard, kept in compact form and decoded on demand.
 #[derive(Debug)]
 pub(super) struct Topics {
     state: ShardState,
     stored: Outlines,
-    /// The ledgers of the packed topics that have extents, which each record of the log is looked up in. A repair changes
-    /// these, and not the packed ones.
+    /// Decoded ledgers of the packed topics with unsorted entries, because every log record is
+    /// looked up in them. A repair updates these copies, not the packed states.
     unsorted: BTreeMap<TopicId, Ledgers>,
 }
 
@@ -32,7 +33,7 @@ impl Topics {
         }
     }
 
-    /// Without catalogs.
+    /// Returns the shard's sorted tables. The list includes no catalogs.
     pub(super) fn tables(&self) -> &Tables {
         &self.state.tables
     }
@@ -45,7 +46,8 @@ impl Topics {
         self.state.ids() | self.stored.ids()
     }
 
-    /// The ledgers of a topic. It may be `None` if the topic has no extents.
+    /// Returns a topic's ledgers without decoding its state. May return `None` if the topic has no
+    /// unsorted entries.
     pub(super) fn unsorted(&self, id: TopicId) -> Option<&Ledgers> {
         self.unsorted
             .get(&id)
@@ -62,7 +64,8 @@ impl Topics {
         self.unsorted(id).map(Cow::Borrowed).or_else(decoded)
     }
 
-    /// The state of a topic, or the [outline](Outlines) of a stored one.
+    /// Returns a topic's state, or only its [outline](Outlines) (name and ledgers) if the topic is
+    /// stored in a catalog.
     fn outline(&self, id: TopicId) -> Option<Cow<'_, TopicState>> {
         let Some(mut topic) = self.state.topic(id) else {
             return self.stored.get(id).map(Cow::Owned);
@@ -73,12 +76,13 @@ impl Topics {
         Some(topic)
     }
 
-    /// That of each topic, in the order of their ids.
+    /// Iterates in id order over each topic's state, or only its name and ledgers if the topic is
+    /// stored in a catalog.
     pub(super) fn outlines(&self) -> impl Iterator<Item = Cow<'_, TopicState>> {
         self.ids().into_iter().filter_map(|id| self.outline(id))
     }
 
-    /// Calls `visit` with the whole state of each of these topics, in any order.
+    /// Calls `visit` with the full state of each topic in `ids`, in any order.
     pub(super) async fn read(
         &self,
         ids: &TopicIds,

@@ -13,28 +13,28 @@ use crate::record::{entry_data, entry_head, entry_of};
 use crate::stored::{Framing, Span, StoredShard};
 use crate::{Position, TopicId};
 
-/// Damaged places that are named for one file, at most.
+/// Maximum number of damaged locations reported for one file.
 pub(super) const NAMED_MAX: usize = 10;
 
-/// The outcome of the pass.
+/// The result of verifying all log blocks, which is the second pass of a check.
 #[derive(Debug)]
 pub(super) struct Verified {
-    /// The later passes add to these.
+    /// The entries found intact so far. Later passes add more.
     pub(super) found: Found,
-    /// The segments that have blocks, each up to its last one.
+    /// The non-empty segments, each with its block range.
     pub(super) segments: Vec<Span>,
     /// The ids of the segments with any damage.
     pub(super) damaged: BTreeSet<u64>,
 }
 
-/// The entry of a record, if it is an intact one.
+/// Returns the topic, position and data of a record if it is an intact entry.
 pub(super) fn intact_entry(piece: &Piece) -> Option<(TopicId, Position, &[u8])> {
     let (topic, at) = entry_of(&piece.body).filter(|_| piece.condition == Condition::Intact)?;
     let begin = entry_data(&piece.body, &entry_head(topic, at.ledger, at.entry))?;
     Some((topic, at, piece.body.get(begin..)?))
 }
 
-/// Whether the index has this entry in block `seq`.
+/// Returns whether the index locates the entry at `at` in block `seq`.
 pub(super) fn is_live(topics: &Topics, topic: TopicId, at: Position, seq: u64) -> bool {
     let place = topics.unsorted(topic).and_then(|it| it.locate(at));
     place.is_some_and(|place| place.seq == seq)
@@ -70,7 +70,8 @@ pub(super) async fn verify(
         for (topic, at, data) in block.pieces.iter().filter_map(intact_entry) {
             if is_live(topics, topic, at, seq) {
                 verified.found.add(topic, at, data.len());
-                // The record of the entry's sort is lost.
+                // An unsorted entry in an offloaded segment means that the record of its sort is
+                // lost, so the segment must be replaced.
                 if let Framing::Padded {
                     is_offloaded: true, ..
                 } = span.framing

@@ -1,20 +1,20 @@
-//! Goes through the blocks of several segments.
+//! Iterates over the blocks of several log segments.
 
 use std::io;
 
 use super::Context;
 use crate::stored::{Scan, Scanned, Span, StoredShard};
 
-/// The blocks of some segments, in order. It reports the progress of its work.
+/// Iterates in order over the blocks of a list of segments, and reports its progress.
 pub(super) struct Walk<'a, S> {
     stored: &'a S,
-    /// The first is being scanned.
+    /// The remaining segments. The first one is being scanned.
     spans: &'a [Span],
     scan: Option<Scan<'a, S>>,
     work: &'a str,
     /// Blocks below this number are skipped.
     from: u64,
-    /// Bytes of the segments that are finished, and of all.
+    /// Total size in bytes of the finished segments, and (`all`) of all segments.
     done: u64,
     all: u64,
 }

@@ -1,53 +1,59 @@
-//! The sizes of a shard.
+//! Size and memory limits of a shard's log.
 
 use crate::block::{BLOCK_LEN_MAX, FRAME_LEN, HEADER_LEN, padded};
 use crate::record::SEQUENCED_HEAD;
 
-/// Records other than entries may have this many bytes, however small the largest entry is. The properties of a topic
-/// are 1 MiB at most, and the record of one ACK is less.
+/// Size in bytes that is always allowed for records other than entries, however small the maximum
+/// entry size is. A topic's properties take at most 1 MiB, and the record of one ACK takes less.
 pub(super) const RECORD_MAX: usize = 2 << 20;
 
-/// Sizes of a shard, in bytes unless they are counts.
+/// Size and memory limits of a shard's log. Values are in bytes unless they are counts.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct ShardConfig {
     /// A block is sealed at this size. A record larger than that gets a block of its own.
     pub block_bytes: usize,
     /// Size of a segment of the write-ahead log.
     pub segment_bytes: usize,
-    /// The largest entry. Other records may be as large, and 2 MiB in any case.
+    /// Maximum entry size. Other records may be as large, and are always allowed 2 MiB.
     pub max_entry: usize,
-    /// Memory of uncommitted blocks at which the shard is full.
+    /// Memory budget for uncommitted blocks. Publishes wait once it is reached.
     pub budget_bytes: usize,
-    /// Memory for committed blocks.
+    /// Size of the cache of committed blocks.
     pub cache_bytes: usize,
-    /// What that may grow by while blocks have to be read back again and again.
+    /// Maximum extra size of the block cache while the same blocks are read from disk repeatedly.
     pub cache_growth: usize,
-    /// Memory for entries that were read without their blocks.
+    /// Size of the cache for entries that were read from tables or byte ranges rather than as whole
+    /// blocks.
     pub cold_bytes: usize,
-    /// Memory for the [outlines](crate::ranges) of blocks. With 0, only whole blocks are read.
+    /// Memory for the per-topic byte ranges ([outlines](crate::ranges)) of blocks. With 0, only
+    /// whole blocks are read.
     pub outline_bytes: usize,
-    /// Extents of the index in memory at which publishes wait for a sort. Sorting begins at half as many.
+    /// Number of extents in the in-memory index at which publishes wait for a sort job. Sorting
+    /// starts at half this number.
     pub extents: usize,
-    /// Memory in which a sort gathers entries.
+    /// Size of the buffer in which a sort job collects entries.
     pub sort_bytes: usize,
-    /// Idle memory kept for the next blocks, by all shards that share their buffers.
+    /// Maximum total size of the idle block buffers kept for reuse, across all shards that share a
+    /// buffer pool.
     pub pool_bytes: usize,
-    /// Blocks being written at once, whatever the window.
+    /// Number of block writes that may always be in flight, regardless of the write window.
     pub in_flight: usize,
-    /// If not 0, a block that is not full is sealed at most once between two multiples of so many milliseconds on the wall
-    /// clock. The log is written on that beat, so more blocks would not be committed sooner.
+    /// The write interval (beat) in milliseconds, or 0 for none. A block that is not full is sealed
+    /// at most once per wall-clock multiple of this interval. The log is written only at that
+    /// interval, so more blocks would not commit sooner.
     pub beat_ms: u64,
 }
 
 impl ShardConfig {
-    /// The largest block, padding included, bytes.
+    /// Returns the maximum size of a block including padding, in bytes.
     pub fn block_len_max(&self) -> usize {
         let record = self.max_entry.max(RECORD_MAX);
         let alone = record.saturating_add(SEQUENCED_HEAD + HEADER_LEN + FRAME_LEN);
         padded(alone.min(BLOCK_LEN_MAX)).max(self.block_bytes)
     }
 
-    /// The most bytes of blocks that are written at once, which the write-ahead log has to accept.
+    /// Returns the maximum total size of the block writes in flight, which the write-ahead log must
+    /// be able to accept.
     pub fn in_flight_bytes_max(&self) -> usize {
         super::WRITE_WINDOW_MAX.max(self.in_flight * self.block_len_max())
     }

@@ -1,11 +1,13 @@
-//! One fault of ours each, and what it is called. In a release the same places count it and refuse.
+//! Tests that each violated invariant panics with the right message. A release build counts the
+//! violation and rejects the operation instead.
 
 use super::super::testing::CONFIG;
 use super::super::{TopicState, checkpoint};
 use super::*;
 use crate::wal::WalError;
 
-/// A shard with a topic whose only entries stand in blocks 1 and 2, both submitted.
+/// Returns a shard with one topic, whose two entries are in blocks 1 and 2. Both blocks are
+/// submitted.
 fn shard() -> (ShardLog, TopicState) {
     let mut shard = ShardLog::new(0, 1, 1, CONFIG);
     let mut topic = TopicState::new(0, "t", 0);

@@ -1,4 +1,5 @@
-//! Entries whose blocks have left the cache: whether their [ranges](crate::ranges) are read, and how far ahead.
+//! Serves lagging readers whose blocks have left the cache: decides whether to read only the
+//! topic's [byte ranges](crate::ranges), and how far to read ahead.
 
 use super::loading::NEW_BLOCKS;
 use super::{Read, ReadHint, ShardLog};
@@ -6,15 +7,17 @@ use crate::ranges::RangeRead;
 use crate::sorted::Entries;
 use crate::{Ledgers, Position, TopicId};
 
-/// Bytes of one read for a reader in order, at most; a single extent may be larger.
+/// Maximum size in bytes of one range read for a sequential reader. A single extent may exceed it.
 const AHEAD_MAX: usize = 512 << 10;
-/// Reads that such a reader is ahead by, at most.
+/// Maximum number of range reads issued ahead of a sequential reader.
 const READS_AHEAD: usize = 3;
-/// Entries that it may pass over, as one does that replays.
+/// Number of entries that a reader may skip and still count as sequential, as happens during
+/// redelivery.
 const SKIPPED_MAX: i64 = 3;
 
 impl ShardLog {
-    /// An unsorted entry whose block is not cached. `None` if the block has to be read whole.
+    /// Reads an unsorted entry whose block is not cached, using range reads. Returns `None` if the
+    /// whole block must be read instead.
     pub(super) fn read_in_ranges(
         &mut self,
         ledgers: &Ledgers,
@@ -30,7 +33,8 @@ impl ShardLog {
         };
         *hint = ReadHint::after(topic, at);
         for _ in 0..READS_AHEAD {
-            // What is read ahead must neither delay nor evict what a reader waits for.
+            // Limit read-ahead so that it neither delays nor evicts the entries that readers are
+            // waiting for.
             let has_room = self.loading.wanted() < READS_AHEAD
                 && self.ranges.awaited_bytes() < self.config.cold_bytes / 4;
             let Some(next) = end
@@ -44,7 +48,8 @@ impl ShardLog {
         Some(Read::Entry(data))
     }
 
-    /// Has an entry read, unless it is cached or requested. Returns the end of the entries that come with it.
+    /// Requests a range read of an entry unless it is already cached or requested. Returns the end
+    /// of the run of entries that the read covers.
     fn want_ranges(
         &mut self,
         ledgers: &Ledgers,
@@ -57,7 +62,7 @@ impl ShardLog {
         }
         let share = self.config.cold_bytes / 8 / (self.ranges.asked() + 1);
         let ahead = usize::from(in_order) * share.min(AHEAD_MAX);
-        // All consumers that keep up want the newest blocks.
+        // Read the newest blocks whole, because all consumers that keep up need them.
         let is_for_ranges = |seq| {
             seq + NEW_BLOCKS <= self.committed
                 && !self.cache.contains(seq)
@@ -70,20 +75,22 @@ impl ShardLog {
         self.ranges.end_of(topic, at)
     }
 
-    /// The next read of ranges that [`Self::take_reads`] has admitted. Its outcome is for [`Self::ranges_read`].
+    /// Returns the next range read that [`Self::take_reads`] has admitted. Pass its result to
+    /// [`Self::ranges_read`].
     #[inline]
     pub fn next_range_read(&mut self) -> Option<RangeRead> {
         self.ranges.next_admitted()
     }
 
-    /// Takes the outcome of such a read; `None` if it has failed.
+    /// Handles the result of a range read. `entries` is `None` if the read failed.
     pub fn ranges_read(&mut self, from: (TopicId, Position), entries: Option<Entries>) {
         let bytes = self.ranges.ended(from, entries);
         self.ranges.entries.abandon_after(self.config.cold_bytes);
         self.loading.ranges_read(from.0, bytes);
     }
 
-    /// No block before this one has an unsorted entry. Returns the memory of the remaining outlines, in bytes.
+    /// Discards the range information (outlines) of blocks before `seq`, which no longer hold
+    /// unsorted entries. Returns the memory of the remaining outlines, in bytes.
     pub fn keep_outlines_from(&mut self, seq: u64) -> usize {
         self.ranges.outlines.forget_before(seq);
         if seq > self.committed {
@@ -92,8 +99,9 @@ impl ShardLog {
         self.ranges.outlines.bytes()
     }
 
-    /// Evicts entries until sorted and unsorted ones are within their limit together; each kind is sure of half. Those that
-    /// were read last stay whatever their size, since their reader may need several turns for them.
+    /// Evicts cached entries until the sorted and unsorted caches together are within their limit;
+    /// each is guaranteed half. The most recently read entries are kept regardless of size, because
+    /// their reader may need several event loop iterations to consume them.
     #[inline]
     pub(super) fn trim_entries_read(&mut self) {
         let (sorted, unsorted) = (&mut self.cold.entries, &mut self.ranges.entries);

@@ -1,4 +1,5 @@
-//! Entries that are not in memory: requests to read their blocks or pieces, the outcomes, and the topics that wait.
+//! Reads of entries that are not in memory: the read requests, their results, and the topics
+//! waiting for them.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -16,15 +17,18 @@ use crate::wal::WalError;
 use crate::{Damage, Ledgers, Position, TopicId, TopicState, given_up};
 use vela_base::invariant::invariant;
 
-/// Reads of blocks and of their ranges that may be in flight.
+/// Maximum number of block reads and range reads in flight.
 pub const READS_MAX: usize = 32;
-/// Blocks that may wait to be read. A topic that finds no room is woken when there is some.
+/// Maximum number of queued block reads. A topic whose request is rejected is woken when the queue
+/// has space.
 const WANTED_MAX: usize = 4096;
-/// So many of the last committed blocks may be read before older ones.
+/// Number of most recently committed blocks that count as new. Reads of new blocks may overtake
+/// reads of older ones.
 pub(super) const NEW_BLOCKS: u64 = 16;
-/// Blocks that are remembered as unreadable. A full list is cleared, and the next read finds the error again.
+/// Maximum number of blocks remembered as unreadable. The list is cleared when full, and the next
+/// read rediscovers the error.
 const BAD_MAX: usize = 1024;
-/// A read of ranges holds their pages and their entries.
+/// Memory factor of a range read, which holds both the disk pages and the entries copied from them.
 const RANGE_COPIES: usize = 2;
 
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
@@ -33,39 +37,41 @@ enum Bad {
     Corrupt,
 }
 
-/// A read that waits for its turn.
+/// A queued read that has not started yet.
 #[derive(Debug)]
 enum Wanted {
-    /// The whole block, which is known to have so many bytes.
+    /// A read of the whole block, with a lower estimate of its size in bytes.
     Block(usize),
     Ranges(Box<RangeRead>),
 }
 
-/// The reads of a shard's blocks, and the topics that wait for any read. A topic is in each list at most once for each
-/// read, so the lists are bounded by the topics and their readers.
+/// A shard's queued and in-flight block reads, and the topics waiting for any read. A topic appears
+/// in each list at most once per read, so the lists are bounded by the number of topics and their
+/// readers.
 #[derive(Debug, Default)]
 pub(super) struct Loading {
-    /// Each with its first block.
+    /// The queued reads, each with the number of its first block.
     wanted: VecDeque<(u64, Wanted)>,
-    /// The next read is of the newest of those, and not of the first.
+    /// Whether the next read should be the newest queued block instead of the first in the queue.
     takes_newest: bool,
     room: ReadRoom,
     wanted_set: FxHashSet<u64>,
     requested: FxHashSet<u64>,
     bad: FxHashMap<u64, Bad>,
-    /// The cache may have salvaged blocks.
+    /// Whether the block cache may contain blocks salvaged from damage.
     has_salvaged: bool,
-    /// Blocks, and the topics that wait for each.
+    /// Pairs of a block number and a topic that is waiting for that block.
     waiting: BTreeSet<(u64, TopicId)>,
-    /// Topics whose request found no room, in order.
+    /// Topics whose read request was rejected because the queue was full, oldest first.
     refused: VecDeque<TopicId>,
     refused_set: FxHashSet<TopicId>,
     woken: Vec<TopicId>,
 }
 
 impl Loading {
-    /// The next read, if it has room. Every other one is the newest, if that has just been committed: where memory is
-    /// so short that nothing is cached, consumers that keep up must not wait for all that lag.
+    /// Returns the next queued read if there is memory for it. Every second read is the newest
+    /// queued block, if that was committed recently. This keeps tailing consumers from waiting
+    /// behind all lagging ones when memory is too short to cache anything.
     fn next_read(&mut self, committed: u64) -> Option<(u64, Wanted)> {
         let &(first, _) = self.wanted.front()?;
         let is_new = |seq: u64| seq + NEW_BLOCKS > committed;
@@ -83,12 +89,13 @@ impl Loading {
         self.wanted.remove(at)
     }
 
-    /// The number of reads that wait for their turn.
+    /// Returns the number of queued reads.
     pub(super) fn wanted(&self) -> usize {
         self.wanted.len()
     }
 
-    /// Whether a further read may wait, and the block is neither requested whole nor known to be unreadable.
+    /// Returns whether a range read of block `seq` may be queued: the queue has space, and the
+    /// block is neither requested whole nor known to be unreadable.
     pub(super) fn takes_ranges_of(&self, seq: u64) -> bool {
         self.wanted.len() < WANTED_MAX
             && !self.wanted_set.contains(&seq)
@@ -114,7 +121,8 @@ impl Loading {
 }
 
 impl ShardLog {
-    /// [`Self::read_entry`], but an unreadable entry that was [given up](given_up) is empty, as after a repair.
+    /// Like [`Self::read_entry`], but returns an unreadable entry that the operator has [given
+    /// up](given_up) as an empty entry, as after a repair.
     #[inline]
     pub fn read_kept(&mut self, topic: &TopicState, at: Position, hint: &mut ReadHint) -> Read {
         match self.read_entry(&topic.ledgers, topic.id, at, hint) {
@@ -123,12 +131,14 @@ impl ShardLog {
         }
     }
 
-    /// Of an entry that is [`Read::Corrupt`]: whether its own bytes are damaged or missing, and not only the way to them.
+    /// For an entry that reads as [`Read::Corrupt`], returns whether the entry's own bytes are
+    /// damaged or missing, rather than only the index that leads to it.
     pub fn is_lost(&self, topic: &TopicState, at: Position) -> bool {
         topic.ledgers.sorted_ledger(at).is_none() || self.cold.is_lost(topic.id, at)
     }
 
-    /// Has whatever was found damaged read again when it is next needed. A file may have come back.
+    /// Clears the remembered damage, so that damaged data is read again when next needed. A file
+    /// may have been restored.
     pub fn forget_damage(&mut self) {
         self.loading.bad.retain(|_, bad| *bad == Bad::Gone);
         self.cold.forget_damage();
@@ -137,7 +147,8 @@ impl ShardLog {
         }
     }
 
-    /// An entry is not in a cached block: it is sorted, or its block has to be read, or there is no such entry.
+    /// Handles a read of an entry that is not in a cached block. The entry may be in a sorted
+    /// table, its block may need to be read, or it may not exist.
     #[inline(never)]
     pub(super) fn missed(
         &mut self,
@@ -147,7 +158,8 @@ impl ShardLog {
         hint: &mut ReadHint,
     ) -> Read {
         if ledgers.sorted_ledger(at).is_none() {
-            // A hint can only name the block that the index names.
+            // Look the entry up in the index. The hint is of no use here, because it can only name
+            // the same block.
             let Some(place) = ledgers.locate(at) else {
                 return Read::Gone;
             };
@@ -182,19 +194,20 @@ impl ShardLog {
         Read::Miss
     }
 
-    /// The blocks in memory.
+    /// Returns the in-memory block cache.
     pub fn cache(&self) -> &BlockCache {
         &self.cache
     }
 
-    /// Bytes of committed blocks and of entries that are kept for reads.
+    /// Returns the memory in bytes used to cache committed blocks and entries for reads.
     #[inline]
     pub fn cached_bytes(&self) -> usize {
         self.cache.committed_bytes() + self.cold.bytes() + self.ranges.entries.bytes()
     }
 
-    /// Releases up to `bytes`: idle memory first, then entries, then blocks. Returns the bytes released. What is
-    /// evicted is read again when needed. Memory that a slice still refers to is freed only with that slice.
+    /// Releases up to `bytes` of memory: idle buffers first, then cached entries, then cached
+    /// blocks. Returns the bytes released. Evicted data is read again when needed. Memory that a
+    /// slice still references is freed only when that slice is dropped.
     pub fn shrink(&mut self, bytes: usize) -> usize {
         let idle = self.pool.shrink(bytes);
         let kept = self.cold.bytes().saturating_sub(bytes.saturating_sub(idle));
@@ -203,18 +216,18 @@ impl ShardLog {
         let kept = unsorted.bytes().saturating_sub(bytes.saturating_sub(idle));
         let idle = idle + unsorted.evict_to(kept, 0);
         let cached = self.cache.shrink(bytes.saturating_sub(idle));
-        // The buffers of the evicted blocks are idle now.
+        // Evicting blocks returned their buffers to the pool, so free those too.
         self.pool.shrink(cached);
         idle + cached
     }
 
-    /// What admits the reads of blocks, and the queries.
+    /// Returns the memory admission controls for block reads and for table queries, in that order.
     #[inline]
     pub fn read_rooms(&mut self) -> [&mut ReadRoom; 2] {
         [&mut self.loading.room, &mut self.cold.read_room]
     }
 
-    /// Whether [`Self::read_entry`] needs no disk for an entry.
+    /// Returns whether [`Self::read_entry`] can serve the entry without reading from disk.
     pub fn has_cached(&self, ledgers: &Ledgers, topic: TopicId, at: Position) -> bool {
         match ledgers.locate(at) {
             Some(place) => {
@@ -224,14 +237,15 @@ impl ShardLog {
         }
     }
 
-    /// Takes the piece with an entry out of the cache: it was read for that entry alone.
+    /// Evicts the cached run of entries that contains `at`. Use this when the run was read only for
+    /// that entry.
     pub fn forget_piece(&mut self, topic: TopicId, at: Position) {
         self.cold.entries.forget(topic, at);
         self.ranges.entries.forget(topic, at);
     }
 
-    /// The piece that a search by time finds among the sorted entries of a topic, if any. The outer `None`: the index
-    /// has to be read first.
+    /// Searches a topic's sorted entries by time, and returns the positions of the matching entry
+    /// range (piece), if any. Returns the outer `None` if the index must be read from disk first.
     pub fn find_piece(
         &mut self,
         ledgers: &Ledgers,
@@ -248,8 +262,9 @@ impl ShardLog {
         known
     }
 
-    /// Bytes of all entries of its ledger before a sorted entry; `None` if the entry is damaged. The outer `None`: it has
-    /// to be read first.
+    /// Returns the total size of all entries that precede a sorted entry in its ledger. The inner
+    /// `None` means that the entry is damaged, and the outer `None` that it must be read from disk
+    /// first.
     pub fn bytes_before(
         &mut self,
         ledgers: &Ledgers,
@@ -262,8 +277,9 @@ impl ShardLog {
         (self.want_sorted(ledgers, topic, Target::Entry(at), false) != Read::Miss).then_some(None)
     }
 
-    /// The sorted entry that has this byte of its ledger, or the byte of the last call; `None` if it is damaged. The outer `None`: it has to be read
-    /// first.
+    /// Returns the sorted entry that contains byte offset `byte` of its ledger, or the offset from
+    /// the previous call. The inner `None` means that the entry is damaged, and the outer `None`
+    /// that it must be read from disk first.
     pub fn entry_with_byte(
         &mut self,
         ledgers: &Ledgers,
@@ -298,8 +314,9 @@ impl ShardLog {
         Read::Miss
     }
 
-    /// Numbers of blocks to read from the log. The caller passes each outcome to [`Self::loaded`]. At most
-    /// [`READS_MAX`] are in flight, as far as they have [room](ReadRoom), and the rest wait.
+    /// Returns the numbers of the blocks to read from the log now. The caller passes each result to
+    /// [`Self::loaded`]. At most [`READS_MAX`] reads are in flight, subject to their [memory
+    /// budget](ReadRoom); the rest stay queued.
     pub fn take_reads(&mut self) -> Vec<u64> {
         let (loading, mut reads) = (&mut self.loading, Vec::new());
         while loading.requested.len() + self.ranges.under_way() < READS_MAX
@@ -316,22 +333,23 @@ impl ShardLog {
         reads
     }
 
-    /// The next query to begin. The caller passes its outcome to [`Self::found`].
+    /// Returns the next table query to start. The caller passes its result to [`Self::found`].
     #[inline]
     pub fn next_query(&mut self) -> Option<Query> {
         self.cold.next_query(&self.tables)
     }
 
-    /// Whether [`Self::take_reads`] would return a number.
+    /// Returns whether any read is queued and fewer than `READS_MAX` block reads are in flight; see
+    /// [`Self::take_reads`].
     pub fn has_reads(&self) -> bool {
         !self.loading.wanted.is_empty() && self.loading.requested.len() < READS_MAX
     }
 
-    /// Takes the outcome of a read. A block that is deleted or damaged is remembered as such.
+    /// Handles the result of a block read. A deleted or damaged block is remembered as such.
     ///
     /// # Errors
-    /// Any other error is returned, and wakes no topic: it may be temporary, and the next [`Self::read_entry`] requests
-    /// the block again.
+    /// Returns any other error without waking a topic. The error may be temporary, and the next
+    /// [`Self::read_entry`] requests the block again.
     pub fn loaded(&mut self, seq: u64, result: Result<Block, WalError>) -> Result<(), WalError> {
         let loading = &mut self.loading;
         let requested = loading.requested.remove(&seq);
@@ -356,10 +374,11 @@ impl ShardLog {
         Ok(())
     }
 
-    /// Takes the outcome of a query.
+    /// Handles the result of a table query.
     ///
     /// # Errors
-    /// The query's error, unless a merge explains it. Damage is remembered; any other error wakes no topic.
+    /// Returns the query's error, unless a concurrent merge explains it. Damage is remembered; any
+    /// other error wakes no topic.
     pub fn found(
         &mut self,
         topic: TopicId,
@@ -373,11 +392,13 @@ impl ShardLog {
         outcome
     }
 
-    /// The topics that can read again: their read has ended, or there is room for their request.
+    /// Returns the topics that should retry reading, because their read has completed or the queue
+    /// now has space for their request.
     pub fn take_woken(&mut self) -> Vec<TopicId> {
         let loading = &mut self.loading;
         let room = self.cold.room().min(WANTED_MAX - loading.wanted.len());
-        // All of them at last, since a woken topic need not ask again.
+        // Once the queue is empty, wake all rejected topics, because a woken topic may not issue a
+        // request that would trigger further wake-ups.
         let is_idle = room == WANTED_MAX;
         let count = if is_idle { usize::MAX } else { room / 16 };
         for topic in loading.refused.drain(..count.min(loading.refused.len())) {
@@ -387,12 +408,13 @@ impl ShardLog {
         std::mem::take(&mut loading.woken)
     }
 
-    /// A merge has removed entries of these topics, which are in rising order.
+    /// Evicts the cached entries of topics from which a merge has purged acknowledged entries.
+    /// `topics` must be sorted.
     pub fn purged(&mut self, topics: &[TopicId]) {
         self.cold.purged(topics);
     }
 
-    /// The shard's tables.
+    /// Returns the shard's sorted tables.
     pub fn tables(&self) -> &Tables {
         &self.tables
     }
@@ -405,35 +427,38 @@ impl ShardLog {
         self.tables = tables;
     }
 
-    /// [`Tables::supersede`].
+    /// Marks a topic's state in its catalog as obsolete; see [`Tables::supersede`].
     pub fn supersede(&mut self, topic: TopicId) -> bool {
         self.tables.supersede(topic)
     }
 
-    /// [`Tables::change_catalogs`].
+    /// Applies a change to the shard's catalogs; see [`Tables::change_catalogs`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as `Tables::change_catalogs`.
     pub fn change_catalogs(&mut self, change: &CatalogChange) -> Result<Vec<Catalog>, Damage> {
         self.tables.change_catalogs(change)
     }
 
+    /// Applies a change to the shard's tables, and returns the removed tables; see
     /// [`Tables::apply`].
     ///
     /// # Errors
-    /// As there.
+    /// Same as `Tables::apply`.
     pub fn change_tables(&mut self, change: &Change) -> Result<Vec<std::sync::Arc<Table>>, Damage> {
         if !change.removed.is_empty() {
             self.cold.tables_changed();
         }
         let removed = self.tables.apply(change)?;
-        // A count keeps the id and the files of its table.
+        // A job that only counts live bytes replaces a table with one that has the same id and
+        // files, so keep that table's state.
         let kept = change.added.as_ref().map(|table| table.id);
         for table in removed.iter().filter(|it| Some(it.id) != kept) {
             self.cold.schedules.damaged.remove(&table.id);
             self.scheduled -= table.schedule.topics();
         }
-        // A merge leaves out the topics that have no entries any more, so that sorts do not pass them on for ever.
+        // Recompute from the new table. A merge omits topics without entries, so later sorts do not
+        // keep scheduling them forever.
         if let Some(table) = change.added.as_ref().or(self.tables.all().last()) {
             self.scheduled |= table.schedule.topics();
         }

@@ -1,13 +1,13 @@
-//! The memory that a shard's reads take while they are under way.
+//! Limits the memory used by a shard's in-flight reads.
 
 use std::collections::VecDeque;
 
 use crate::{Ledgers, Position};
 
-/// What a read is expected to bring before any has ended, in bytes.
+/// The assumed size of a read's result until the first read has completed, in bytes.
 const FIRST_GUESS: usize = 1 << 20;
 
-/// About how long an entry is, by those that are stored next to it.
+/// Estimates the size of an entry in bytes, from the average of the entries stored next to it.
 pub fn probable_len(ledgers: &Ledgers, at: Position) -> usize {
     let Some(ledger) = ledgers.starting_at(at.ledger).next() else {
         return 0;
@@ -22,8 +22,8 @@ pub fn probable_len(ledgers: &Ledgers, at: Position) -> usize {
     (bytes / entries.max(1).unsigned_abs()) as usize
 }
 
-/// Admits one kind of reads by their expected bytes. The last one may exceed what was offered. Until the first offer
-/// there is no bound.
+/// Admits one kind of read against a memory budget, based on each read's expected size. The last
+/// admitted read may exceed the budget. There is no limit until the first budget is offered.
 #[derive(Debug)]
 pub struct ReadRoom {
     offered: usize,
@@ -31,9 +31,10 @@ pub struct ReadRoom {
     begun: usize,
     finished: usize,
     wants_more: bool,
-    /// What each read under way was expected to take, the largest last.
+    /// The expected size of each in-flight read, in ascending order.
     under_way: VecDeque<usize>,
-    /// The largest of the last results. The index does not know how much else a block or a piece has.
+    /// A decaying maximum of recent result sizes. It is needed because the index does not know how
+    /// much other data a block or table range contains.
     recent: usize,
 }
 
@@ -52,32 +53,35 @@ impl Default for ReadRoom {
 }
 
 impl ReadRoom {
-    /// Lets reads of so many bytes begin, or one of up to `alone` bytes if none is under way.
+    /// Sets the budget for new reads to `bytes`. If no read is in flight, one read of up to `alone`
+    /// bytes may start regardless.
     #[inline]
     pub fn offer(&mut self, bytes: usize, alone: usize) {
         self.alone = alone;
         (self.offered, self.begun, self.wants_more) = (bytes, 0, false);
     }
 
-    /// The bytes of the reads that have begun on the last offer, and whether one had to wait.
+    /// Withdraws the current budget. Returns the bytes of the reads started under it, and whether a
+    /// read had to wait.
     #[inline]
     pub fn end_offer(&mut self) -> (usize, bool) {
         self.offered = 0;
         (self.begun, self.wants_more)
     }
 
-    /// The bytes of the reads that have ended since the last call.
+    /// Returns the expected bytes of the reads that have completed since the last call.
     #[inline]
     pub fn take_finished(&mut self) -> usize {
         std::mem::take(&mut self.finished)
     }
 
-    /// Whether a read of at least `bytes` may begin, which holds so many `copies` of them.
+    /// Tries to admit a read of at least `bytes` bytes that holds `copies` copies of its data.
+    /// Returns whether it may start.
     pub(crate) fn begin(&mut self, bytes: usize, copies: usize) -> bool {
         self.begin_known(bytes.max(self.recent) * copies)
     }
 
-    /// Whether a read may begin that takes at most `bytes`.
+    /// Tries to admit a read that needs at most `bytes` of memory. Returns whether it may start.
     pub(super) fn begin_known(&mut self, bytes: usize) -> bool {
         self.wants_more =
             self.begun >= self.offered && (bytes > self.alone || !self.under_way.is_empty());
@@ -89,7 +93,8 @@ impl ReadRoom {
         !self.wants_more
     }
 
-    /// A read has brought so many bytes. It counts as the smallest one that had room for them.
+    /// Records that a read completed with `bytes` bytes. It is matched to the smallest in-flight
+    /// reservation that was large enough.
     pub(crate) fn end(&mut self, bytes: usize) {
         self.end_known(bytes);
         self.recent = bytes.max(self.recent / 2);

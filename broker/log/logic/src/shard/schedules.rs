@@ -1,4 +1,5 @@
-//! Questions about the delayed entries among a topic's sorted ones.
+//! Queries on schedules, which are the per-table indexes of a topic's delayed entries by delivery
+//! time.
 
 use super::ShardLog;
 use crate::idle::TopicIds;
@@ -6,12 +7,14 @@ use crate::sorted::{DueKey, DueRows, Lookup, Question, Reply, SCHEDULED_MAX, Tab
 use crate::{Feature, Ledgers, Position, TopicId};
 
 impl ShardLog {
-    /// The topics that new tables get a schedule of; `None` if the format has none.
+    /// Returns the topics whose delayed entries new tables index by delivery time, or `None` if the
+    /// storage format has no such schedules.
     pub fn scheduled(&self) -> Option<&TopicIds> {
         (self.format.allows(Feature::Schedules)).then_some(&self.scheduled)
     }
 
-    /// Makes a topic one of [`Self::scheduled`]. False if the format or the number of topics does not allow it.
+    /// Adds a topic to [`Self::scheduled`], so that new tables index its delayed entries. Returns
+    /// false if the storage format or the topic limit does not allow it.
     pub fn schedule(&mut self, topic: TopicId) -> bool {
         if self.scheduled().is_some_and(|it| it.len() < SCHEDULED_MAX) {
             self.scheduled.insert(topic);
@@ -19,12 +22,13 @@ impl ShardLog {
         self.scheduled().is_some_and(|it| it.contains(topic))
     }
 
-    /// Whether a table's schedule answers questions about a topic.
+    /// Returns whether `table` has a usable schedule (index of delayed entries) for `topic`.
     pub fn has_schedule(&self, table: &Table, topic: TopicId) -> bool {
         table.schedule.serves(topic) && !self.cold.schedules.damaged.contains(&table.id)
     }
 
-    /// The last entry of the prefix of a topic that schedules answer for.
+    /// Returns the last entry of the topic's prefix whose delayed entries are all indexed in table
+    /// schedules.
     pub fn indexed_through(&self, ledgers: &Ledgers, topic: TopicId) -> Option<Position> {
         let tables = self.tables.of_sorts(ledgers.sorts()?);
         match tables.iter().find(|it| !self.has_schedule(it, topic)) {
@@ -33,7 +37,8 @@ impl ShardLog {
         }
     }
 
-    /// The next delayed entries from the key `from` on, among those from `first` to `last`.
+    /// Returns the next delayed entries in delivery time order, starting at key `from`, among the
+    /// positions from `first` to `last`.
     pub fn due_rows(
         &mut self,
         ledgers: &Ledgers,
@@ -49,8 +54,8 @@ impl ShardLog {
         }
     }
 
-    /// The number of entries up to `last` that are due at `ms` or later. It counts whole tables, so it may include
-    /// trimmed entries and later ones.
+    /// Returns the number of entries up to `last` that are due at `ms` or later. Whole tables are
+    /// counted, so the result may include trimmed entries and entries after `last`.
     pub fn due_from(
         &mut self,
         ledgers: &Ledgers,
@@ -70,7 +75,7 @@ impl ShardLog {
         }
     }
 
-    /// `None`: the disk is read.
+    /// Returns the reply to a schedule query, or `None` if it must be read from disk first.
     fn ask(
         &mut self,
         ledgers: &Ledgers,

@@ -10,15 +10,15 @@ use super::*;
 use crate::block::PAGE;
 use crate::wal::WalError;
 
-/// Bytes that a committed block with one entry of `len` bytes takes, if it is small.
+/// Returns the cache memory in bytes of a small committed block with one entry of `len` bytes.
 const fn committed(len: usize) -> usize {
     SLOT_COST + HEADER_LEN + FRAME_LEN + ENTRY_HEAD + len
 }
 
-/// Bytes that a block of one page takes.
+/// Memory used by a one-page block in bytes, including its alignment overhead.
 const BLOCK: usize = 2 * PAGE;
 
-/// A shard with one ledger 1 of topic 0.
+/// A test shard with a single topic (id 0) that has a single ledger (id 1).
 struct One {
     shard: ShardLog,
     ledgers: Ledgers,
@@ -63,7 +63,7 @@ fn blocks_fill_while_the_disk_is_busy() {
     assert!(one.shard.is_idle());
     one.shard.end_turn();
     assert!(one.shard.next_write().is_none());
-    // The first two ticks go out at once, the third waits open.
+    // The first two blocks are submitted immediately, and the third stays open.
     for tick in 1..=3 {
         assert_eq!(one.publish(b"x").seq, tick);
         one.shard.end_turn();
@@ -75,12 +75,12 @@ fn blocks_fill_while_the_disk_is_busy() {
     assert_eq!(one.publish(b"y").seq, 3);
     assert_eq!((one.shard.open_seq(), one.shard.committed()), (3, 0));
     assert!(!one.shard.is_idle());
-    // Full blocks queue after those in flight.
+    // Full blocks are queued behind the blocks in flight.
     while one.publish(&[0; 1000]).seq == 3 {}
     assert!(one.shard.next_write().is_none());
     one.shard.commit(1, 1);
     assert_eq!(one.shard.next_write().unwrap().seq(), 3);
-    // What is synced may be known later, and of a later state, than what is committed.
+    // The synced block number may be reported later than the commit, and may be ahead of it.
     one.shard.commit(3, 1);
     one.shard.commit(3, 9);
     assert_eq!(one.shard.committed(), 3);
@@ -104,7 +104,7 @@ fn budget() {
         one.publish(&[1; 900]);
     }
     assert!((3 * 4096..5 * 4096).contains(&one.shard.uncommitted_bytes()));
-    // Acks always go on.
+    // Records other than entries, such as acks, are accepted even when the budget is full.
     assert!(one.shard.append(&Record::TopicDeleted { topic: 0 }).is_ok());
     one.shard.cut();
     while one.shard.next_write().is_some() {
@@ -119,7 +119,7 @@ fn large_entries_stand_alone_and_too_large_ones_are_refused() {
     one.publish(b"a");
     let big = vec![7; 10_000];
     assert_eq!(one.publish(&big).seq, 2);
-    // What is left of its last page is used.
+    // The next small entry uses the remaining space in the large block's last page.
     assert_eq!(one.publish(b"b").seq, 2);
     assert_eq!(one.publish(&[0; 3000]).seq, 3);
     let error = one.shard.append_entry(0, 1, 4, &[0; 10_001]).unwrap_err();
@@ -181,7 +181,8 @@ fn reads_are_bounded_and_failures_told_apart() {
         blocks.push(one.shard.next_write().unwrap());
         one.shard.commit_all();
     }
-    // So that these blocks are old, and are read in order.
+    // Append more blocks, so that the earlier blocks no longer count as new and are read in queue
+    // order.
     for _ in 0..16 {
         let other = Record::TopicDeleted { topic: 1 };
         one.shard.append(&other).unwrap();
@@ -221,7 +222,8 @@ fn reads_are_bounded_and_failures_told_apart() {
     let load = |seq: u64| Ok(blocks[seq as usize - 1].clone());
     for seq in 6..=37 {
         one.shard.loaded(seq, load(seq)).unwrap();
-        // However small the cache, a reader that is served at once gets the block that it requested.
+        // However small the cache is, a reader that reads immediately gets the block that it
+        // requested.
         assert_eq!(
             one.read(seq as i64 - 1),
             Read::Entry(Bytes::copy_from_slice(&[seq as u8 - 1]))
@@ -229,7 +231,7 @@ fn reads_are_bounded_and_failures_told_apart() {
         assert!(one.shard.cache().len() <= 2);
     }
     assert_eq!(one.read(40), Read::Gone);
-    // Blocks that do not hold what the index says.
+    // Point the index at blocks that do not contain the expected entries.
     one.ledgers = Ledgers::new();
     one.ledgers.open(1, 0).unwrap();
     one.ledgers.push(p(1, 0), 1, 38, 64).unwrap();
@@ -359,7 +361,8 @@ fn the_slots_of_small_blocks_count() {
     assert!(left <= 1 && table < 300_000, "{left} blocks, {table} bytes");
 }
 
-/// A block of many topics is indexed instead of scanned for each of them; in order, at random, and with other records between.
+/// A block shared by many topics is indexed instead of being scanned for each topic. Tests reads in
+/// order and at random, with other records in between.
 #[test]
 fn shared_blocks() {
     const TOPICS: u32 = 300;
@@ -386,7 +389,7 @@ fn shared_blocks() {
             assert_eq!(read, Read::Entry(topic.to_le_bytes().to_vec().into()));
         }
     }
-    // The index counts.
+    // The block's index counts towards the cache's memory.
     assert!(shard.cache().bytes() >= before + 20 * TOPICS as usize * 24);
 }
 
@@ -422,7 +425,7 @@ proptest! {
                 at = next;
             }
         }
-        // Readers that jump about, each with one hint for all topics.
+        // Read at random positions, with each reader using one hint for all topics.
         let mut hints = vec![ReadHint::default(); readers];
         for (n, pick) in picks.iter().enumerate() {
             if existing.is_empty() {
@@ -432,7 +435,7 @@ proptest! {
             let data = read(&run.state.topics[&topic].ledgers, topic, at, &mut hints[n % readers]);
             prop_assert_eq!(data.as_deref(), Some(&run.entries[&(topic, at)][..]));
         }
-        // What was trimmed or never was is gone.
+        // Entries that were trimmed or never existed cannot be read.
         for (topic, at) in run.entries.keys().filter(|key| !existing.contains(key)) {
             let data = read(&run.state.topics[topic].ledgers, *topic, *at, &mut ReadHint::default());
             prop_assert_eq!(data, None);

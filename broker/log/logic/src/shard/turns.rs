@@ -1,18 +1,18 @@
-//! When a block that is not full is sealed, and when blocks are written.
+//! Decides when a partly filled block is sealed, and when sealed blocks are submitted for writing.
 
 use vela_base::invariant::invariant;
 
 use super::ShardLog;
 use crate::block::Block;
 
-/// A block of so many bytes does not wait to save writes.
+/// A block of at least this many bytes is written without waiting to batch more records.
 pub const WORTH_A_WRITE: usize = 64 << 10;
-/// The largest window of [`ShardLog::next_write_within`], bytes.
+/// Maximum write window of [`ShardLog::next_write_within`], in bytes.
 pub const WRITE_WINDOW_MAX: usize = 16 << 20;
 
 impl ShardLog {
-    /// Ends a turn: seals the open block if it could be written at once. While the disk is busy the block keeps
-    /// filling.
+    /// Ends an event loop iteration (turn) by sealing the open block if it can be written
+    /// immediately. While the disk is busy, the block keeps filling.
     pub fn end_turn(&mut self) {
         self.trim_entries_read();
         if self.submitted + 1 == self.open_seq && self.in_flight() < self.config.in_flight {
@@ -20,8 +20,9 @@ impl ShardLog {
         }
     }
 
-    /// [`Self::end_turn`] at most once between two multiples of the beat on a clock. Returns when to end a turn again, in
-    /// the time of `now_ms`, if a block waits for the beat.
+    /// Like [`Self::end_turn`], but seals at most once per `beat_ms` interval, aligned to
+    /// `clock_ms`. If a block must wait, returns the time at which to call again, on the clock of
+    /// `now_ms`.
     pub fn end_turn_on_beat(&mut self, beat_ms: u64, now_ms: u64, clock_ms: u64) -> Option<u64> {
         if self.open.is_some() && now_ms < self.next_beat_ms {
             self.trim_entries_read();
@@ -35,25 +36,28 @@ impl ShardLog {
         None
     }
 
-    /// Ends a turn without sealing. Returns whether a block is open.
+    /// Ends an event loop iteration (turn) without sealing the open block. Returns whether a block
+    /// is open.
     pub fn end_turn_unsealed(&mut self) -> bool {
         self.trim_entries_read();
         self.open.is_some()
     }
 
-    /// Whether the open block has [`WORTH_A_WRITE`].
+    /// Returns whether the open block holds at least [`WORTH_A_WRITE`] bytes.
     pub fn is_worth_a_write(&self) -> bool {
         self.open
             .as_ref()
             .is_some_and(|it| it.len() >= WORTH_A_WRITE)
     }
 
-    /// The next block to write, while fewer than `in_flight` are submitted and not committed.
+    /// Returns the next sealed block to write, if fewer than `in_flight` blocks are submitted and
+    /// uncommitted.
     pub fn next_write(&mut self) -> Option<Block> {
         self.next_write_within(0)
     }
 
-    /// The same, and further sealed blocks while all of them have at most `window` bytes.
+    /// Like `next_write`, but also returns further sealed blocks as long as all in-flight blocks
+    /// total at most `window` bytes.
     pub fn next_write_within(&mut self, window: usize) -> Option<Block> {
         let block = self.uncommitted.get(self.in_flight())?;
         let lens = self
@@ -76,7 +80,7 @@ impl ShardLog {
         Some(block)
     }
 
-    /// Changes [`ShardConfig::beat_ms`](super::ShardConfig::beat_ms).
+    /// Sets the write interval [`ShardConfig::beat_ms`](super::ShardConfig::beat_ms).
     pub fn set_beat(&mut self, beat_ms: u64) {
         if std::mem::replace(&mut self.config.beat_ms, beat_ms) != beat_ms {
             self.next_beat_ms = 0;

@@ -1,7 +1,9 @@
-//! A shard's side of cold reads: the queries that wait or are under way, and the entries that were read.
+//! A shard's state for reads from sorted tables (cold reads): the queued and in-flight queries, and
+//! a cache of the entries read.
 //!
-//! The cache is apart from that of the log's blocks, so a consumer that catches up evicts nothing of the tail. It knows
-//! entries by topic and position, so a merge invalidates nothing in it.
+//! This cache is separate from the log's block cache, so a consumer that is catching up evicts
+//! nothing that tailing consumers need. It is keyed by topic and position, so a merge invalidates
+//! nothing in it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -15,56 +17,63 @@ use crate::shard::{ReadRoom, probable_len};
 use crate::wal::WalError;
 use crate::{Ledgers, Position, Read, TopicId};
 
-/// Queries of a shard that may be under way.
+/// Maximum number of in-flight table queries per shard.
 pub const COLD_READS_MAX: usize = 8;
-/// Queries that may wait. A topic that finds no room is woken when there is some.
+/// Maximum number of queued table queries. A topic whose query is rejected is woken when the queue
+/// has space.
 const WANTED_MAX: usize = 4096;
-/// Times and damage that are remembered. A full list is cleared, and the next request asks again.
+/// Maximum number of remembered search results and damaged locations. A full list is cleared, and
+/// the next request queries again.
 const ANSWERS_MAX: usize = 4096;
-/// Bytes that one query reads for a reader in order, at most; a single piece may be larger.
+/// Maximum bytes that one query reads for a sequential reader. A single entry range (piece) may
+/// exceed it.
 const AHEAD_MAX: usize = 512 << 10;
 
-/// A query that is not under way yet. It gets its tables when it begins.
+/// A queued table query. The tables to search are chosen when it starts.
 #[derive(Debug)]
 struct Wanted {
     topic: TopicId,
     target: Target,
     floor: Position,
     sorts: (u64, u64),
-    /// How far into these sorts the target probably is, in 65,536ths.
+    /// The target's estimated relative position within `sorts`, in units of 1/65,536.
     share: u64,
     in_order: bool,
-    /// The probable length of the entry.
+    /// The estimated size of the entry, in bytes.
     bytes: usize,
 }
 
 #[derive(Debug)]
 enum Answer {
     Piece(Option<Range<Position>>),
-    /// A byte of the ledger, and the entry that has it.
+    /// A byte offset in the ledger, and the position of the entry that contains it.
     Byte(u64, Position),
     Damaged,
 }
 
-/// See the module.
+/// A shard's cache of entries read from sorted tables, together with its queued and in-flight table
+/// queries.
 #[derive(Debug, Default)]
 pub struct ColdCache {
     pub(crate) entries: EntryCache,
     bytes_max: usize,
     answers: FxHashMap<(TopicId, Target), Answer>,
-    /// Runs of lost entries: the first of each, by topic and the position after the last.
+    /// Ranges of lost entries. Maps the topic and the position after each range to the range's
+    /// first position.
     lost: BTreeMap<(TopicId, Position), Position>,
     wanted: VecDeque<Wanted>,
-    /// The queries that wait or are under way. For each: whether the tables have changed since it was made.
+    /// The queued and in-flight queries. The value is true if the tables have changed since the
+    /// query was made.
     asked: FxHashMap<(TopicId, Target), bool>,
     under_way: usize,
     pub(crate) read_room: ReadRoom,
-    /// Those of them that may bring entries which were purged meanwhile.
+    /// The pending queries that may return entries which a merge has purged in the meantime.
     outdated: FxHashSet<(TopicId, Target)>,
     pub(crate) schedules: Answers,
 }
 
-/// The byte that a quota looks for changes with every publish, so such queries are one and the same for a ledger.
+/// Returns the key that identifies a query. All queries by byte offset in one ledger share a key,
+/// because the offset that a backlog quota searches for changes with every publish.
 fn key(topic: TopicId, target: Target) -> (TopicId, Target) {
     match target {
         Target::Byte(ledger, _) => (topic, Target::Byte(ledger, 0)),
@@ -80,13 +89,14 @@ impl ColdCache {
         }
     }
 
-    /// Bytes of memory of the cached entries and answers.
+    /// Returns the memory used by the cached entries and schedule replies, in bytes.
     pub fn bytes(&self) -> usize {
         self.entries.bytes() + self.schedules.bytes()
     }
 
-    /// The entry that a query has found for a byte of a ledger, once. That may be an earlier byte than this one: what a
-    /// quota looks for moves on with every publish, and would never be answered otherwise.
+    /// Takes the entry that a query found for a byte offset in a ledger. The result may be for an
+    /// earlier offset than `byte`, because a backlog quota's target advances with every publish and
+    /// would otherwise never be answered.
     pub(crate) fn take_with_byte(
         &mut self,
         topic: TopicId,
@@ -101,8 +111,8 @@ impl ColdCache {
         (found <= byte).then_some(at)
     }
 
-    /// A cached entry. For a reader `in_order`, the entries after its cached neighbours are requested, if the disk has
-    /// nothing else to do.
+    /// Returns a cached entry. For a sequential reader (`in_order`), also requests the entries
+    /// after the cached run if no other query is queued.
     #[inline]
     pub(crate) fn read(
         &mut self,
@@ -122,7 +132,8 @@ impl ColdCache {
         Some(Read::Entry(data))
     }
 
-    /// The answer to a search by time, if it is known. A damaged index counts as having no such piece.
+    /// Returns the cached result of a search by time, if there is one. A damaged index counts as
+    /// having no match.
     pub(crate) fn piece(&self, topic: TopicId, target: Target) -> Option<Option<Range<Position>>> {
         match self.answers.get(&(topic, target))? {
             Answer::Piece(piece) => Some(piece.clone()),
@@ -150,13 +161,14 @@ impl ColdCache {
         if self.lost.len() >= ANSWERS_MAX {
             self.lost.clear();
         }
-        // Runs that end within the new one would hide it.
+        // Remove the ranges that end inside the new range, because lookups would find them instead
+        // of it.
         let within = (topic, run.start)..(topic, run.end);
         (self.lost.extract_if(within, |(_, end), _| *end > run.start)).for_each(drop);
         self.lost.insert((topic, run.end), run.start);
     }
 
-    /// Requests a query. False if there is no room for it.
+    /// Queues a table query. Returns false if the queue is full.
     pub(crate) fn want(
         &mut self,
         ledgers: &Ledgers,
@@ -188,25 +200,26 @@ impl ColdCache {
         true
     }
 
-    /// How many more queries may wait.
+    /// Returns the number of further queries that can be queued.
     pub(crate) fn room(&self) -> usize {
         WANTED_MAX - self.wanted.len()
     }
 
-    /// The next query to begin. Its outcome is to be passed to [`Self::loaded`].
+    /// Returns the next query to start. The caller passes its result to [`Self::loaded`].
     #[inline]
     pub(crate) fn next_query(&mut self, tables: &Tables) -> Option<Query> {
         if self.under_way >= COLD_READS_MAX {
             return None;
         }
-        // A query holds the stored pieces and their entries.
+        // Reserve two copies, because a query holds both the bytes read from disk and the entries
+        // extracted from them.
         let wanted = self
             .wanted
             .pop_front_if(|it| self.read_room.begin(it.bytes, 2))?;
         self.under_way += 1;
         let (tables, (first, last)) = (tables.of_sorts(wanted.sorts), wanted.sorts);
         let probable = first + (((last - first + 1) * wanted.share) >> 16);
-        // The readers that wait share the cache.
+        // Divide the read-ahead budget among all readers with pending queries.
         let ahead = self.bytes_max / 2 / self.asked.len().max(1);
         Some(Query {
             topic: wanted.topic,
@@ -218,13 +231,15 @@ impl ColdCache {
         })
     }
 
-    /// Earlier queries may be for rows or files that no longer exist, so their errors mean nothing.
+    /// Marks all pending queries as stale after a change of the tables. They may refer to rows or
+    /// files that no longer exist, so their errors are ignored.
     pub(crate) fn tables_changed(&mut self) {
         self.asked.values_mut().for_each(|stale| *stale = true);
     }
 
-    /// Evicts the entries of these topics, which are in rising order. A removed entry must not be read again: it has no
-    /// row in a schedule, so a subscription that put it off would never come back to it.
+    /// Evicts the entries of the given sorted topics after a merge has purged some of them. A
+    /// purged entry must not be read again: it has no row in the delayed-entry schedule, so a
+    /// subscription that deferred it would never return to it.
     pub(crate) fn purged(&mut self, topics: &[TopicId]) {
         for &topic in topics {
             self.entries.forget_topic(topic);
@@ -236,10 +251,12 @@ impl ColdCache {
         self.outdated.extend(asked);
     }
 
-    /// Takes the outcome of a query. Entries stay at least until the turn ends.
+    /// Handles the result of a query. The entries stay cached at least until the end of the event
+    /// loop iteration.
     ///
     /// # Errors
-    /// Any error that counts. Damage is remembered; after other errors the next request asks again.
+    /// Returns the query's error unless the query is stale. Damage is remembered; after any other
+    /// error the next request queries again.
     pub(crate) fn loaded(
         &mut self,
         topic: TopicId,
@@ -262,7 +279,8 @@ impl ColdCache {
             Ok(Found::Entries(_)) if is_outdated => {}
             Ok(Found::Entries(entries)) => {
                 if let Target::Byte(_, byte) = target {
-                    // Without the byte, an entry of the piece is damaged or its sizes are estimates.
+                    // If no entry contains the byte offset, an entry in the range is damaged or the
+                    // recorded sizes are estimates.
                     let answer = entries
                         .with_byte(byte)
                         .map_or(Answer::Damaged, |at| Answer::Byte(byte, at));

@@ -1,4 +1,4 @@
-//! The files of a shard, as sorting, merging and cold reads see them.
+//! The abstraction over a shard's files that sorts, merges and reads of old entries use.
 
 use std::fmt;
 use std::pin::pin;
@@ -12,30 +12,32 @@ use crate::wal::WalError;
 const SORTED: u64 = 1 << 63;
 const PART_BITS: u32 = 20;
 
-/// A segment, a file of a table, or a catalog.
+/// The id of a shard's file: a log segment, a table file or a catalog.
 #[derive(Copy, Clone, Debug, Default, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct FileId(pub u64);
 
 impl FileId {
-    /// The part that is a catalog. The data files of a table have lower numbers.
+    /// The part number reserved for catalogs. The data files of a table have lower part numbers.
     pub(super) const PART_MAX: u32 = (1 << PART_BITS) - 1;
 
-    /// The segment with this id.
+    /// Returns the file id of log segment `id`.
     pub const fn segment(id: u64) -> Self {
         Self(id)
     }
 
-    /// The index of a table.
+    /// Returns the file id of a table's index file.
     pub const fn index(table: u64) -> Self {
         Self::part(table, 0)
     }
 
-    /// A file that the job of a table has written. Part 0 is the index; odd parts have short pieces, even ones long.
+    /// Returns the id of file number `part` of a table. Part 0 is the index; odd parts hold short
+    /// entry ranges (pieces), and even parts hold long ones.
     pub const fn part(table: u64, part: u32) -> Self {
         Self(SORTED | table << PART_BITS | part as u64)
     }
 
-    /// The catalog that the job with this number has written. Tables and catalogs are numbered together.
+    /// Returns the file id of the catalog written by job number `job`. Tables and catalogs share
+    /// one number sequence.
     pub const fn catalog(job: u64) -> Self {
         Self::part(job, Self::PART_MAX)
     }
@@ -53,7 +55,7 @@ impl FileId {
         }
     }
 
-    /// The table and the part, unless the file is a segment.
+    /// Returns the table id and part number, or `None` if the file is a segment.
     pub const fn as_part(self) -> Option<(u64, u32)> {
         match self.0 & SORTED {
             0 => None,
@@ -69,12 +71,13 @@ impl FileId {
         matches!(self.as_part(), Some((_, 0)))
     }
 
-    /// Whether the file has short pieces, which the next merge copies.
+    /// Returns whether the file holds short entry ranges (pieces), which the next merge copies and
+    /// joins.
     pub fn has_short_pieces(self) -> bool {
         !self.is_catalog() && self.as_part().is_some_and(|(_, part)| part % 2 == 1)
     }
 
-    /// The catalog or file of a table that has this name; `None` for any other name.
+    /// Parses the name of a catalog or table file. Returns `None` for any other name.
     pub fn parse(name: &str) -> Option<Self> {
         let (table, part) = match name.rsplit_once('.')? {
             (table, "index") => (table, 0),
@@ -89,7 +92,7 @@ impl FileId {
     }
 }
 
-/// The file's name in the directory of its shard.
+/// Formats the id as the file's name in its shard's directory.
 impl fmt::Display for FileId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.as_part() {
@@ -101,16 +104,18 @@ impl fmt::Display for FileId {
     }
 }
 
-/// Ranged reads of a shard's files, and new files that are written from beginning to end.
+/// Access to a shard's files: range reads of existing files, and sequential writes of new files.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Disk {
-    /// The shard.
+    /// Returns the number of the shard that owns the files.
     fn shard(&self) -> u32;
 
-    /// Reads `len` bytes at `offset`; fewer only at the end of the file. `Corrupt` if the file does not exist.
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file. Returns `Corrupt` if the
+    /// file does not exist.
     async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Bytes, WalError>;
 
-    /// [`Self::read`] of a few ranges at once, for a query. Each keeps no memory beyond its own alive.
+    /// Performs [`Self::read`] for several ranges at once, for a query. Each returned buffer
+    /// retains no memory beyond its own range.
     async fn read_all(&self, ranges: &[(FileId, u64, usize)]) -> Result<Vec<Bytes>, WalError> {
         let mut all = Vec::with_capacity(ranges.len());
         for &(file, offset, len) in ranges {
@@ -119,27 +124,30 @@ pub trait Disk {
         Ok(all)
     }
 
-    /// Writes whole pages at the end of a new file, which is `offset`. The first call creates the file.
+    /// Appends whole pages to a new file whose current length is `offset`. The first call creates
+    /// the file.
     async fn append(&self, file: FileId, offset: u64, data: &[u8]) -> Result<(), WalError>;
 
-    /// Ends a new file. Afterwards it survives a loss of power.
+    /// Completes and syncs a new file, so that it survives a power loss.
     async fn finish(&self, file: FileId) -> Result<(), WalError>;
 
-    /// Bytes that a sort should write at most, about. It is asked once, at the beginning.
+    /// Returns the approximate maximum number of bytes that a sort should write. Called once at the
+    /// start of the sort.
     async fn room_for_sort(&self) -> u64 {
         u64::MAX
     }
 
-    /// Whether its job has to gain on the log, or others wait for it. A sort then makes long requests.
+    /// Returns whether the job is urgent, because it must catch up with the log or other work is
+    /// waiting for it. An urgent sort uses larger requests.
     fn is_hurried(&self) -> bool {
         false
     }
 
-    /// The error for damage in a file.
+    /// Builds the error that reports damage at `offset` in `file`.
     fn damage(&self, file: FileId, offset: u64, what: &str) -> WalError;
 }
 
-/// A disk that counts the reads and writes that are begun.
+/// A `Disk` wrapper that counts the reads and writes started, for stall detection.
 pub(super) struct Counting<'a, D>(pub(super) &'a D, pub(super) &'a AtomicU64);
 
 impl<D> Counting<'_, D> {
@@ -183,7 +191,8 @@ impl<D: Disk> Disk for Counting<'_, D> {
     }
 }
 
-/// The output of a future over a [`Disk`] whose calls block, so that it is never pending.
+/// Runs a future to completion without an executor. Use it only over a [`Disk`] whose calls block,
+/// so that the future never returns `Pending`.
 pub fn complete<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
     loop {
@@ -196,18 +205,19 @@ pub fn complete<T>(future: impl Future<Output = T>) -> T {
     }
 }
 
-/// The part of a file that was read last, for reads that mostly go forward.
+/// A read-ahead buffer that holds the most recently read range of a file.
 #[derive(Debug, Default)]
 pub(super) struct Window {
     file: FileId,
     offset: u64,
     bytes: Bytes,
-    /// Bytes read from the disk so far.
+    /// Total number of bytes read from disk so far.
     pub(super) read_bytes: u64,
 }
 
 impl Window {
-    /// `len` bytes at `offset`, or fewer at the end of the file. If the disk is read, then `ahead` bytes at least.
+    /// Returns `len` bytes at `offset`, or fewer at the end of the file. On a buffer miss, reads at
+    /// least `ahead` bytes from disk.
     pub(super) async fn get(
         &mut self,
         disk: &impl Disk,

@@ -1,4 +1,4 @@
-//! The entries that one read has brought.
+//! The batch of entries returned by one disk read.
 
 use std::ops::Range;
 
@@ -7,30 +7,35 @@ use bytes::Bytes;
 use super::Row;
 use crate::Position;
 
-/// Entries of this average size are not copied out of a buffer that they nearly fill, bytes.
+/// Entries of at least this average size in bytes are not copied out of a read buffer that they
+/// nearly fill.
 const SHARED_MIN: usize = 4 << 10;
 
 /// Consecutive, verified entries of one ledger.
 #[derive(Clone, Debug)]
 pub struct Entries {
-    /// The position of the first.
+    /// The position of the first entry.
     pub start: Position,
-    /// Bytes of all earlier entries of the ledger. This and the time are known only of sorted entries.
+    /// Total size in bytes of all earlier entries in the ledger. This field and `stored_ms` are
+    /// known only for sorted entries.
     pub before: u64,
-    /// The broker had stored all of them by this time, milliseconds since 1970.
+    /// Upper bound on the time at which the broker stored these entries, in milliseconds since the
+    /// Unix epoch.
     pub stored_ms: u64,
-    /// Whole entries, each part with the bytes of those before it.
+    /// Buffers of whole entries, each with the total size of the entries that precede it.
     parts: Vec<(u32, Bytes)>,
-    /// The memory that the parts keep alive.
+    /// The memory in bytes that the buffers in `parts` retain.
     retained: usize,
-    /// The bytes of each entry and all before it.
+    /// The cumulative size in bytes up to and including each entry.
     ends: Vec<u32>,
-    /// Bytes that removed entries had beyond theirs here. They count as spread evenly over all entries.
+    /// The original size of purged entries in excess of their placeholders, in bytes. It is treated
+    /// as spread evenly over all entries.
     missing: u64,
 }
 
 impl Entries {
-    /// None yet of a piece from `start` on, with so many bytes of the piece before them.
+    /// Creates an empty batch for the entries of `row` from `start` on. `skipped` is the size in
+    /// bytes of the row's entries before `start`.
     pub(crate) fn new(row: &Row, start: Position, skipped: usize) -> Self {
         Self {
             start,
@@ -43,7 +48,8 @@ impl Entries {
         }
     }
 
-    /// Adds the next entries, which are in `buffer` if there is one.
+    /// Appends further entries. If `buffer` is given, the entries are slices of it and may share
+    /// its memory.
     pub(crate) fn extend(&mut self, entries: &[&[u8]], buffer: Option<&Bytes>) {
         let (mut at, len) = (self.bytes() as u32, entries.iter().map(|it| it.len()).sum());
         let buffer =
@@ -61,22 +67,22 @@ impl Entries {
         }
     }
 
-    /// The bytes of all entries.
+    /// Returns the total size of the entries, in bytes.
     fn bytes(&self) -> usize {
         self.ends.last().map_or(0, |end| *end as usize)
     }
 
-    /// They had so many bytes before some were removed.
+    /// Sets the original total size of the entries, from before some of them were purged.
     pub(super) fn set_published_bytes(&mut self, bytes: u64) {
         self.missing = bytes.saturating_sub(self.bytes() as u64);
     }
 
-    /// The position after the last one.
+    /// Returns the position after the last entry.
     pub fn end(&self) -> Position {
         Position::new(self.start.ledger, self.start.entry + self.ends.len() as i64)
     }
 
-    /// Bytes of memory.
+    /// Returns the memory use in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.retained
             + self.parts.len() * 2 * size_of::<(u32, Bytes)>()
@@ -94,7 +100,7 @@ impl Entries {
         Some(start.map_or(0, |start| *start as usize)..*end as usize)
     }
 
-    /// One of the entries, as published.
+    /// Returns the published bytes of the entry at `at`, if it is in this batch.
     #[inline]
     pub fn get(&self, at: Position) -> Option<Bytes> {
         let range = self.range(at)?;
@@ -105,13 +111,13 @@ impl Entries {
         Some(part.slice(range.start - *before as usize..range.end - *before as usize))
     }
 
-    /// Bytes of all entries of the ledger before this one.
+    /// Returns the total size in bytes of all entries before `at` in its ledger.
     pub fn bytes_before(&self, at: Position) -> Option<u64> {
         self.range(at)?;
         Some(self.before + self.bytes_of((at.entry - self.start.entry) as usize))
     }
 
-    /// Bytes of the first `count` entries as published.
+    /// Returns the published size in bytes of the first `count` entries.
     fn bytes_of(&self, count: usize) -> u64 {
         let end = count.checked_sub(1).and_then(|last| self.ends.get(last));
         end.map_or(0, |end| {
@@ -119,7 +125,8 @@ impl Entries {
         })
     }
 
-    /// The entry that has this byte of the ledger, if it is one of these.
+    /// Returns the position of the entry that contains byte offset `byte` of the ledger, if that
+    /// entry is in this batch.
     pub fn with_byte(&self, byte: u64) -> Option<Position> {
         let byte = byte.checked_sub(self.before)?;
         let index = (0..self.ends.len()).find(|index| byte < self.bytes_of(index + 1))?;

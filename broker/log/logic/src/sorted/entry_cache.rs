@@ -1,4 +1,4 @@
-//! Entries that were read, by topic and position.
+//! A cache of entries read from disk, keyed by topic and position.
 
 use std::collections::BTreeMap;
 
@@ -8,28 +8,29 @@ use vela_base::invariant::subtract;
 use super::Entries;
 use crate::{Position, TopicId};
 
-/// Bytes that cached entries take beside their own memory.
+/// Memory overhead in bytes of each cached batch of entries.
 const SLOT_COST: usize = 256;
-/// In the serial number of entries whose last one no reader has had.
+/// Flag in a batch's serial number, set while no reader has consumed the batch's last entry.
 const UNREAD: u64 = 1 << 63;
 
 #[derive(Debug)]
 struct Slot {
     entries: Entries,
-    /// Its number in the queue of eviction.
+    /// The batch's key in the eviction queue.
     serial: u64,
-    /// The entries after these were requested.
+    /// Whether read-ahead has been requested for the entries after this batch.
     followed: bool,
 }
 
-/// See the module. Its owner evicts.
+/// A cache of entry batches read from disk, keyed by topic and position. It never evicts on its
+/// own; the owner calls `evict_to`.
 #[derive(Debug, Default)]
 pub(crate) struct EntryCache {
-    /// By topic and the position after the last entry.
+    /// The cached batches, keyed by topic and the position after the batch's last entry.
     slots: BTreeMap<(TopicId, Position), Slot>,
-    /// The keys of the slots, the next to evict first.
+    /// The keys of the cached batches in eviction order.
     queue: BTreeMap<u64, (TopicId, Position)>,
-    /// Bytes ever inserted.
+    /// Total bytes ever inserted, used as the serial number of the next batch.
     serial: u64,
     bytes: usize,
     unread_bytes: usize,
@@ -41,12 +42,12 @@ impl EntryCache {
         self.bytes
     }
 
-    /// Bytes of the entries that still wait for a reader.
+    /// Returns the size in bytes of the batches that no reader has fully consumed yet.
     pub(crate) fn unread_bytes(&self) -> usize {
         self.unread_bytes
     }
 
-    /// The cached entries that include this one.
+    /// Returns the cached batch that contains the entry at `at`.
     pub(crate) fn around(&self, topic: TopicId, at: Position) -> Option<&Entries> {
         let after = Position::new(at.ledger, at.entry + 1);
         let (_, slot) = self
@@ -57,7 +58,8 @@ impl EntryCache {
         (slot.entries.start <= at).then_some(&slot.entries)
     }
 
-    /// A cached entry. The first reader that `goes_on` also gets the end of its neighbours, to read ahead from there.
+    /// Returns a cached entry. The first reader that passes `goes_on` also gets the end of the
+    /// entry's batch, from which it should read ahead.
     #[inline]
     pub(crate) fn read(
         &mut self,
@@ -75,7 +77,7 @@ impl EntryCache {
         Some((data, is_first.then_some(end)))
     }
 
-    /// No reader waits for these entries any more, so they go before those that one waits for.
+    /// Marks a batch as consumed, so that it is evicted before batches that a reader still needs.
     fn finish(&mut self, key: (TopicId, Position)) {
         if let Some(slot) = self
             .slots
@@ -89,7 +91,8 @@ impl EntryCache {
         }
     }
 
-    /// Takes the readers of entries to have left, if so many bytes were read since.
+    /// Marks unread batches as consumed once `bytes` more bytes have been inserted after them,
+    /// assuming that their readers are gone.
     pub(crate) fn abandon_after(&mut self, bytes: usize) {
         let old = UNREAD..UNREAD | self.serial.saturating_sub(bytes as u64);
         while let Some((_, &key)) = self.queue.range(old.clone()).next() {
@@ -99,7 +102,8 @@ impl EntryCache {
 
     pub(crate) fn insert(&mut self, topic: TopicId, entries: Entries) {
         let (start, end) = ((topic, entries.start), (topic, entries.end()));
-        // Entries that end within the new ones would hide them from `around`.
+        // Remove batches that end inside the new batch, because `around` would find them instead of
+        // it.
         while let Some((&key, _)) = self
             .slots
             .range(start..=end)
@@ -121,7 +125,7 @@ impl EntryCache {
         self.slots.insert(end, slot);
     }
 
-    /// Evicts the entries that include this one.
+    /// Evicts the cached batch that contains the entry at `at`.
     pub(crate) fn forget(&mut self, topic: TopicId, at: Position) {
         if let Some(end) = self.around(topic, at).map(Entries::end) {
             self.remove((topic, end));
@@ -146,7 +150,8 @@ impl EntryCache {
         }
     }
 
-    /// Evicts until the cache has at most `bytes`, or the entries of only `left` reads. Returns the bytes released.
+    /// Evicts batches until the cache uses at most `bytes`, or only `left` batches remain. Returns
+    /// the bytes released.
     #[inline]
     pub(crate) fn evict_to(&mut self, bytes: usize, left: usize) -> usize {
         let before = self.bytes;

@@ -1,15 +1,17 @@
-//! The index file of a table: a B-tree of rows, written once from its leaves up. The root is its last page, and
-//! the table's schedule may follow.
+//! The index file of a table: an immutable B-tree of rows, built bottom-up. The root is the tree's
+//! last page, and may be followed by the table's schedule of delayed entries.
 //!
 //! ```text
 //! page  crc32c u32 | version u8 | level u8 | rows u16 | table u64 | rows | zeros up to 4096
 //! row   topic u32 | ledger i64 | first u32 | count u32 | bytes u32 | before u64 | published u64 | stored u64
 //!       | file u64 | offset u32 | len u32 | salt u32
 //! ```
-//! The checksum starts from the page's number. Leaves have level 0. A row of a higher level is the first row below it,
-//! with the number of the child page in `offset`. So a search can descend by position, by size or by time.
+//! The checksum is seeded with the page number. Leaves have level 0. A row at a higher level is a
+//! copy of its child's first row, with the child's page number in `offset`. A search can therefore
+//! descend by position, size or time.
 //!
-//! From format 8 on, `count` may have its highest bit set. Then it has 15 bits of removed entries and 16 bits of all.
+//! From format 8 on, `count` may have its highest bit set. It then holds the number of purged
+//! entries in 15 bits and the total number of entries in 16 bits.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -29,41 +31,45 @@ const VERSION: u8 = 1;
 const HAS_REMOVED: u32 = 1 << 31;
 const HEADER_LEN: usize = 16;
 pub(super) const ROW_LEN: usize = 68;
-/// Bytes of a page that rows can take.
+/// Number of bytes available for rows in an index page.
 pub(super) const BODY_LEN: usize = PAGE - HEADER_LEN;
 const ROWS_PER_PAGE: usize = BODY_LEN / ROW_LEN;
-/// Bytes of an index that a scan reads at once.
+/// Number of bytes that a sequential scan of an index reads at once.
 pub(super) const SCAN_BYTES: usize = 16 * PAGE;
 
-/// A piece: consecutive entries of one ledger, and where they are.
+/// A row of a table's index. It describes a *piece*: consecutive entries of one ledger, stored in
+/// one byte range of a file.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct Row {
-    /// The topic.
+    /// The id of the entries' topic.
     pub topic: TopicId,
-    /// The ledger.
+    /// The id of the entries' ledger.
     pub ledger: i64,
-    /// The number of the first entry.
+    /// The id of the first entry.
     pub first: u32,
     /// The number of entries.
     pub count: u32,
-    /// How many of them a purge has removed. They still count in `bytes`.
+    /// Number of these entries that a merge has purged. They still count in `bytes`.
     pub removed: u32,
-    /// Bytes of the entries as published.
+    /// Total size of the entries as published, in bytes.
     pub bytes: u32,
-    /// Bytes of all earlier entries of the ledger.
+    /// Total size of all earlier entries in the ledger, in bytes.
     pub before: u64,
-    /// The first publish time in the piece that can be read, milliseconds since 1970; 0 if there is none.
+    /// The first readable publish time among the entries, in milliseconds since the Unix epoch, or
+    /// 0 if there is none.
     pub published_ms: u64,
-    /// The broker had stored all of the entries by this time, milliseconds since 1970.
+    /// Upper bound on the time at which the broker stored these entries, in milliseconds since the
+    /// Unix epoch.
     pub stored_ms: u64,
-    /// The file.
+    /// The file that holds the entries.
     pub file: FileId,
-    /// Where in the file the first record begins.
+    /// Offset of the first record in the file.
     pub offset: u32,
-    /// Bytes from there that hold all of the records. 0: a sort found nothing of their block. Then `offset` is where the
-    /// damage begins and `salt` has the low bits of the block's number, unless both are 0.
+    /// Length of the byte range that holds all the records. 0 means that the sort could not find
+    /// their block. In that case `offset` is where the damage begins and `salt` holds the low bits
+    /// of the block number, unless both are 0.
     pub len: u32,
-    /// Start value of the records' checksums.
+    /// The seed for the records' checksums.
     pub salt: u32,
 }
 
@@ -78,12 +84,12 @@ impl Row {
         Position::new(self.ledger, i64::from(self.first) + i64::from(self.count))
     }
 
-    /// Whether the entry is one of the piece.
+    /// Returns whether this row covers the entry at `at` of `topic`.
     pub fn holds(&self, topic: TopicId, at: Position) -> bool {
         topic == self.topic && (self.start()..self.end()).contains(&at)
     }
 
-    /// Bytes of the entries with their records.
+    /// Returns the stored size of the entries in bytes, including record overhead.
     pub fn stored_bytes(&self) -> u64 {
         if self.removed > 0 {
             return self.len.into();
@@ -157,7 +163,7 @@ impl Page {
         self.0.get(5).copied().unwrap_or(0)
     }
 
-    /// The number of its rows.
+    /// Returns the number of rows in the page.
     pub(super) fn count(&self) -> usize {
         (u32_at(&self.0, 4) >> 16) as usize
     }
@@ -175,13 +181,14 @@ impl Page {
         self.rows().get(index).map(Row::decode)
     }
 
-    /// The number of rows for which `before` holds. It must hold for none after the first for which it does not.
+    /// Returns the number of leading rows for which `before` is true. The rows must be partitioned
+    /// by that predicate.
     pub(super) fn partition_point(&self, before: impl Fn(&Row) -> bool) -> usize {
         self.rows().partition_point(|raw| before(&Row::decode(raw)))
     }
 }
 
-/// Appends a page with `count` rows, which `put_rows` appends.
+/// Appends an index page with `count` rows to `out`. `put_rows` writes the encoded rows.
 pub(super) fn put_page(
     out: &mut Vec<u8>,
     (table, number): (u64, u32),
@@ -199,11 +206,11 @@ pub(super) fn put_page(
     put_at(out, start, &crc.to_le_bytes());
 }
 
-/// Builds an index from rows in rising order.
+/// Builds a table's B-tree index from rows in ascending order.
 #[derive(Debug)]
 pub(super) struct IndexBuilder {
     table: u64,
-    /// The unfinished page of each level.
+    /// The rows of the unfinished page at each level.
     levels: Vec<Vec<Row>>,
     pub(super) pages: u32,
 }
@@ -241,7 +248,8 @@ impl IndexBuilder {
         }
     }
 
-    /// Returns the row that points to the page.
+    /// Writes the unfinished page of `level` to `out`, and returns the parent row that points to
+    /// it.
     fn write_page(&mut self, level: usize, out: &mut Vec<u8>) -> Row {
         let rows = self.levels.get_mut(level).map(std::mem::take);
         let (rows, number) = (rows.unwrap_or_default(), self.pages);
@@ -256,7 +264,7 @@ impl IndexBuilder {
     }
 }
 
-/// All rows of a table, in order.
+/// An iterator over all leaf rows of a table's index, in order.
 #[derive(Debug)]
 pub struct Rows {
     table: u64,
@@ -266,7 +274,7 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Begins before the first row.
+    /// Creates an iterator positioned before the table's first row.
     pub fn new(table: &Table) -> Self {
         Self {
             table: table.id,
@@ -276,10 +284,10 @@ impl Rows {
         }
     }
 
-    /// The next row.
+    /// Returns the next row, or `None` at the end of the index.
     ///
     /// # Errors
-    /// A page cannot be read or is damaged. The next call continues after that page.
+    /// Fails if a page is unreadable or damaged. The next call continues after that page.
     pub async fn next(&mut self, disk: &impl Disk) -> Result<Option<Row>, WalError> {
         loop {
             if let Some((page, index)) = &mut self.leaf
@@ -299,20 +307,22 @@ impl Rows {
     }
 }
 
-/// A shard, a table and the number of a page.
+/// The cache key of an index page: shard, table id and page number.
 type PageKey = (u32, u64, u32);
 
-/// The pages of indexes that searches have used last, for all shards of one thread. Eviction is by second chance.
+/// A cache of recently used index pages, shared by all shards of one thread. Uses second-chance
+/// eviction.
 #[derive(Debug)]
 pub struct PageCache {
     pages_max: usize,
-    /// Each with whether it was used since it was last due for eviction.
+    /// The cached pages, each with a flag for whether it was used since it was last considered for
+    /// eviction.
     pages: RefCell<FxHashMap<PageKey, (Page, bool)>>,
     queue: RefCell<VecDeque<PageKey>>,
 }
 
 impl PageCache {
-    /// An empty cache of at most so many bytes.
+    /// Creates an empty cache with a capacity of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         Self {
             pages_max: bytes_max / PAGE,

@@ -1,7 +1,7 @@
-//! Finds a piece in the tables, and reads it.
+//! Finds an entry range (piece) in the sorted tables, and reads it.
 //!
-//! The pieces of a topic are in order from table to table, so the search bisects the tables, and descends the index of
-//! each that it tries.
+//! A topic's pieces are ordered from table to table, so the search bisects the tables, and descends
+//! the index of each table that it probes.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,31 +12,36 @@ use super::{Disk, Entries, FileId, PageCache, Question, REMOVED, Reply, Row, Tab
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// Ranges that a query reads at once; further ones follow.
+/// Maximum number of byte ranges that a query reads concurrently. Further ranges are read
+/// afterwards.
 pub(crate) const RANGES_MAX: usize = 8;
 
-/// What a query searches for in a topic.
+/// The target of a query on a topic's sorted entries.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Target {
-    /// This entry, to read it.
+    /// Read the entry at this position.
     Entry(Position),
-    /// The entry that has this byte of this ledger, to read it.
+    /// Read the entry that contains the given byte offset (second field) of the given ledger (first
+    /// field).
     Byte(i64, u64),
-    /// The last piece that begins with an entry published before this time, milliseconds since 1970.
+    /// Find the last entry range (piece) whose first entry was published before this time, in
+    /// milliseconds since the Unix epoch.
     Published(u64),
-    /// The last piece that the broker had stored before this time.
+    /// Find the last entry range (piece) that the broker stored before this time, in milliseconds
+    /// since the Unix epoch.
     Stored(u64),
-    /// What the schedules say about the entries from one position to another.
+    /// Query the tables' schedules of delayed entries, for the entries between the two positions.
     Schedule(Question, Position, Position),
 }
 
 impl Target {
-    /// Whether the wanted piece is this one or a later one.
+    /// Returns whether the target is in `row` or in a later row.
     fn is_at_or_after(self, row: &Row) -> bool {
         match self {
             Self::Entry(at) => row.start() <= at,
             Self::Byte(ledger, byte) => (row.ledger, row.before) <= (ledger, byte),
-            // A piece without a time must not hide younger ones before it.
+            // Treat a row without a publish time as later than the target, so that it cannot hide
+            // newer entries that precede it.
             Self::Published(ms) => (1..ms).contains(&row.published_ms),
             Self::Stored(ms) => row.stored_ms < ms,
             Self::Schedule(..) => false,
@@ -47,46 +52,50 @@ impl Target {
 /// A search in the sorted entries of one topic.
 #[derive(Clone, Debug)]
 pub struct Query {
-    /// The topic.
+    /// The id of the topic to search.
     pub topic: TopicId,
-    /// What is wanted.
+    /// The entry, time or schedule information to search for.
     pub target: Target,
-    /// The topic's first entry. Rows before it are trimmed, and their files may be gone.
+    /// The topic's first untrimmed entry. Rows before it are obsolete, and their files may be
+    /// deleted.
     pub floor: Position,
-    /// The tables that may have it, oldest first.
+    /// The tables that may contain the target, oldest first.
     pub tables: Vec<Arc<Table>>,
     /// The index of the table to try first.
     pub guess: usize,
-    /// Pieces that follow the wanted one are read with it, until there are so many bytes.
+    /// Read-ahead size in bytes. Entry ranges that follow the target are read with it, up to this
+    /// total.
     pub ahead: usize,
 }
 
-/// The answer to a [`Query`].
+/// The result of a [`Query`].
 #[derive(Clone, Debug)]
 pub enum Found {
-    /// For [`Target::Entry`] and [`Target::Byte`].
+    /// The entries read for [`Target::Entry`] or [`Target::Byte`].
     Entries(Entries),
-    /// For a time: the positions of the piece, if there is one.
+    /// The result of a search by time: the positions of the matching entry range, if any.
     Piece(Option<Range<Position>>),
-    /// For [`Target::Schedule`].
+    /// The reply to a [`Target::Schedule`] query.
     Schedule(Reply),
-    /// For [`Target::Entry`], and only from [`Work`](super::Work): these entries around it are damaged or missing.
+    /// This range of entries around a [`Target::Entry`] is damaged or missing. Only
+    /// [`Work`](super::Work) produces this result.
     Lost(Range<Position>, WalError),
 }
 
-/// What one table has of a topic.
+/// The result of searching one table's index for the target.
 struct Probe {
-    /// The last live row that is not after the target: its leaf, its index there, and the row.
+    /// The topic's last live row that is not after the target, with its leaf page and its index in
+    /// that page.
     last: Option<(Page, usize, Row)>,
-    /// The topic has a row after the target.
+    /// Whether the table has a row of the topic after the target.
     has_later: bool,
 }
 
 impl Query {
-    /// Searches, and reads the entries if the target is one.
+    /// Runs the search and, if the target is an entry, reads it.
     ///
     /// # Errors
-    /// Those of the disk; `Corrupt` if the entry or a page on the way to it is damaged.
+    /// Returns any disk error, or `Corrupt` if the entry or an index page leading to it is damaged.
     pub async fn run(&self, disk: &impl Disk, pages: &PageCache) -> Result<Found, WalError> {
         if let Target::Schedule(question, first, last) = self.target {
             let reply = Box::pin(question.answer(self, (first, last), disk, pages));
@@ -118,8 +127,8 @@ impl Query {
         read(disk, &rows, at).await.map(Found::Entries)
     }
 
-    /// [`Self::run`], but a damaged piece is searched record by record. So for an entry, `Corrupt` means that the index
-    /// does not lead to it.
+    /// Like [`Self::run`], but searches a damaged entry range record by record. For an entry
+    /// target, `Corrupt` therefore means that the index does not lead to the entry.
     pub(super) async fn run_salvaging(
         &self,
         disk: &impl Disk,
@@ -143,11 +152,11 @@ impl Query {
         let mut tables: Vec<&Table> = self.tables.iter().map(Arc::as_ref).collect();
         let (mut next, mut best) = (self.guess.min(tables.len().saturating_sub(1)), None);
         let mut damage = None;
-        // A guess is mostly off by one table, so its neighbour is tried before the search bisects.
+        // A wrong guess is usually off by one table, so try the neighboring table before bisecting.
         let mut is_guess = matches!(self.target, Target::Entry(_) | Target::Byte(..));
         while let Some(table) = tables.get(next) {
             let probe = match self.probe(table, disk, pages).await {
-                // The entry may be in another table.
+                // Continue despite the damaged index, because the entry may be in another table.
                 Err(error @ WalError::Corrupt { .. }) => {
                     damage = Some(error);
                     (None, false)
@@ -180,7 +189,7 @@ impl Query {
         damage.map_or(Ok(best), Err)
     }
 
-    /// Whether the piece is certain to be the wanted one.
+    /// Returns whether `row` definitely contains the target.
     fn is_in(&self, row: &Row) -> bool {
         match self.target {
             Target::Entry(at) => row.holds(self.topic, at),
@@ -209,7 +218,8 @@ impl Query {
             later = page.row(passed).or(later);
             let index = passed.checked_sub(1);
             match index.and_then(|index| Some((index, page.row(index)?))) {
-                // A child is written before its parent.
+                // A child page is always written before its parent, so requiring a lower page
+                // number rules out cycles.
                 Some((_, row)) if page.level() > 0 && row.offset < number => number = row.offset,
                 last => {
                     let last = last.filter(|(_, row)| page.level() == 0 && is_live(row));
@@ -227,7 +237,7 @@ fn adjoin(a: &Row, b: &Row) -> bool {
     a.file == b.file && a.offset.checked_add(a.len) == Some(b.offset)
 }
 
-/// The range of each run of pieces that [`adjoin`].
+/// Returns one byte range for each run of rows that are adjacent in their file (see [`adjoin`]).
 fn ranges_of(rows: &[Row]) -> Vec<(FileId, u64, usize)> {
     let range = |run: &[Row]| {
         let len: usize = run.iter().map(|row| row.len as usize).sum();
@@ -237,12 +247,13 @@ fn ranges_of(rows: &[Row]) -> Vec<(FileId, u64, usize)> {
     rows.chunk_by(adjoin).map_while(range).collect()
 }
 
-/// Bytes that the entries of a piece take in memory, at most.
+/// Returns an upper bound on the memory in bytes that the entries of `row` use once read.
 fn memory(row: &Row) -> usize {
     row.len as usize + row.removed as usize * (REMOVED.len() + size_of::<u32>())
 }
 
-/// Reads consecutive pieces. Returns the intact entries around `wanted`, which is in the first.
+/// Reads the entries of consecutive rows, and returns the run of intact entries around `wanted`,
+/// which must be in the first row.
 async fn read(disk: &impl Disk, rows: &[Row], wanted: Position) -> Result<Entries, WalError> {
     let first = rows.first().copied().unwrap_or_default();
     let mut entries = Entries::new(&first, first.start(), 0);
@@ -256,7 +267,8 @@ async fn read(disk: &impl Disk, rows: &[Row], wanted: Position) -> Result<Entrie
             let piece = rest.split_off(..rest.len().min(row.len as usize));
             for entry in entries_of(row, piece.unwrap_or_default()) {
                 if entry.at.entry != entries.end().entry + found.len() as i64 {
-                    // An entry before this one is damaged.
+                    // There is a gap, so an earlier entry is damaged. Keep only the run that
+                    // contains `wanted`.
                     if entry.at > wanted {
                         break;
                     }
@@ -266,7 +278,8 @@ async fn read(disk: &impl Disk, rows: &[Row], wanted: Position) -> Result<Entrie
                 found.push(entry.data);
             }
         }
-        // The stand-in for a removed entry is not in the buffer.
+        // Share the buffer only if no entry is purged, because the placeholder for a purged entry
+        // is not in it.
         entries.extend(
             &found,
             run.iter().all(|it| it.removed == 0).then_some(&buffer),

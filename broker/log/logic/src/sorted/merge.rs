@@ -1,4 +1,4 @@
-//! Merges tables, and counts what is still live in them.
+//! Jobs that merge sorted tables, and that count the live bytes in them.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -14,23 +14,27 @@ use crate::idle::{Snapshot, TopicIds};
 use crate::wal::WalError;
 use crate::{Position, PositionSet, TopicId};
 
-/// Bytes of a data file that are read at once.
+/// Read-ahead size for a table's data file, in bytes.
 const AHEAD_BYTES: usize = 128 << 10;
-/// Data files whose last read is kept. Beyond that, the one that was used longest ago is read again.
+/// Maximum number of data files with a read-ahead buffer. Beyond that, the least recently used
+/// buffer is evicted.
 const WINDOWS_MAX: usize = 64;
 
-/// The first entry of each topic that has any. Everything before it is trimmed, and so is all of a topic that is not here.
+/// The first untrimmed entry of each non-empty topic. All earlier entries are obsolete, as are all
+/// entries of topics that are not listed.
 #[derive(Clone, Debug)]
 pub struct Floors {
     idle: Snapshot,
-    /// In the order of the topics.
+    /// The first entry of each non-idle topic, sorted by topic id.
     others: Vec<(TopicId, Position)>,
-    /// The later entries that may go too.
+    /// For each topic, the later entries that may also be removed because all cursors have
+    /// acknowledged them.
     acknowledged: BTreeMap<TopicId, Acknowledged>,
 }
 
 impl Floors {
-    /// Those of the idle topics, and of `others` in the order of their ids.
+    /// Builds the first-entry map from the `idle` topics and from `others`, which must be sorted by
+    /// topic id.
     pub fn new(idle: Snapshot, others: Vec<(TopicId, Position)>) -> Self {
         Self {
             idle,
@@ -39,17 +43,18 @@ impl Floors {
         }
     }
 
-    /// Adds a topic whose id is above those of the others.
+    /// Adds a topic's first entry. The topic id must be higher than those already in `others`.
     pub fn push(&mut self, topic: TopicId, first: Position) {
         self.others.push((topic, first));
     }
 
-    /// Lets a merge remove these entries of a topic from the pieces that it copies.
+    /// Allows a merge to remove the given acknowledged entries of a topic from the data that it
+    /// copies.
     pub fn allow_purge(&mut self, topic: TopicId, entries: Acknowledged) {
         self.acknowledged.insert(topic, entries);
     }
 
-    /// Bytes of a live piece that a purge would free, about.
+    /// Estimates the bytes that purging acknowledged entries would free in a live row.
     fn waste(&self, row: &Row) -> u64 {
         self.acknowledged
             .get(&row.topic)
@@ -64,7 +69,7 @@ impl Floors {
         }
     }
 
-    /// Whether a topic still has entries of the piece.
+    /// Returns whether the row's topic still retains any of the row's entries.
     pub fn keep(&self, row: &Row) -> bool {
         self.first(row.topic).is_some_and(|first| first < row.end())
     }
@@ -79,22 +84,26 @@ impl Floors {
     }
 }
 
-/// Replaces adjacent tables by one.
+/// A job that merges adjacent sorted tables into one.
 #[derive(Debug)]
 pub struct MergeJob {
-    /// Oldest first.
+    /// The tables to merge, oldest first.
     pub tables: Vec<Arc<Table>>,
-    /// The files whose pieces are copied. Those of all other files stay where they are.
+    /// The files whose live entries are copied out, so that the files can be deleted. Entries in
+    /// other files stay in place.
     pub empty: BTreeSet<FileId>,
     /// The level of the new table.
     pub level: u8,
-    /// As of a moment at which all of the tables existed.
+    /// The first retained entry of each topic, captured at a moment when all input tables existed.
     pub floors: Floors,
-    /// Topics of the new schedule, beside those that any of the tables has one of.
+    /// Additional topics whose delayed entries the new table must index, besides those already
+    /// indexed in any input table.
     pub scheduled: TopicIds,
-    /// Memory in which it sorts the delayed entries of a table that has no schedule of their topic, bytes.
+    /// Memory in bytes for sorting the delayed entries of a table that has no schedule for their
+    /// topic.
     pub gather_bytes: usize,
-    /// Reads have failed for so long that the schedule is given up if they fail again.
+    /// Whether to drop the schedule of delayed entries if a read fails. Set after reads have failed
+    /// for a long time.
     pub gives_up: bool,
 }
 
@@ -148,7 +157,8 @@ impl MergeJob {
             .collect()
     }
 
-    /// Merges the schedules, adds what they lack from the pieces, and ends the table.
+    /// Merges the tables' schedules of delayed entries, adds missing topics by reading their
+    /// entries, and completes the new table.
     async fn finish<D: Disk>(
         &self,
         writer: TableWriter<'_, D>,
@@ -182,10 +192,10 @@ impl MergeJob {
     }
 }
 
-/// The entries that a merge has removed so far.
+/// Tracks the acknowledged entries that a merge has purged so far.
 struct Purged<'a> {
     acknowledged: &'a BTreeMap<TopicId, Acknowledged>,
-    /// The positions of their pieces.
+    /// For each topic, the positions of the rows from which entries were purged.
     pieces: BTreeMap<TopicId, PositionSet>,
 }
 
@@ -205,7 +215,7 @@ impl<'a> Purged<'a> {
                 .is_some_and(|it| it.contains(at))
     }
 
-    /// Writes all entries of a piece, the acknowledged ones as removed.
+    /// Writes the entries of a row to the new table, marking the acknowledged ones as removed.
     async fn write(
         &mut self,
         row: &Row,
@@ -213,7 +223,8 @@ impl<'a> Purged<'a> {
         writer: &mut TableWriter<'_, impl Disk>,
     ) -> Result<(), WalError> {
         let acknowledged = self.acknowledged.get(&row.topic);
-        // Entries that were removed before share the bytes that the others leave.
+        // The sizes of previously purged entries are unknown, so divide the row's remaining bytes
+        // evenly among them.
         let kept = entries.iter().filter(|it| it.data != REMOVED);
         let mut left = row
             .bytes
@@ -252,14 +263,15 @@ impl<'a> Purged<'a> {
     }
 }
 
-/// The last reads of the files that are being emptied, the most recent last.
+/// The read-ahead buffers of the files being copied by a merge, most recently used last.
 #[derive(Default)]
 struct Windows {
     windows: VecDeque<(FileId, Window)>,
     read_bytes: u64,
 }
 
-/// Copies the entries of a piece. False, and nothing is copied, if one of them is damaged or cannot be read.
+/// Copies the entries of a row into the new table. Returns false and copies nothing if any of them
+/// is damaged or unreadable.
 async fn copy(
     row: &Row,
     disk: &impl Disk,
@@ -274,7 +286,7 @@ async fn copy(
     let evicted = known.or((all.windows.len() >= WINDOWS_MAX).then_some(0));
     let window = evicted.and_then(|index| all.windows.remove(index));
     let mut window = window.map(|(_, window)| window).unwrap_or_default();
-    // The pieces of a segment are not in the order of their topics.
+    // Do not read ahead in a log segment, whose entries are not ordered by topic.
     let ahead = row.file.as_part().map_or(0, |_| AHEAD_BYTES);
     let at = (row.file, row.offset.into());
     let bytes = match window.get(disk, at, row.len as usize, ahead).await {
@@ -294,12 +306,13 @@ async fn copy(
     Ok(true)
 }
 
-/// Reads the indexes of tables, and finds out how much is live in each file. Files and tables without a live entry go.
+/// A job that reads table indexes to count the live bytes in each file. Files and tables without
+/// live entries are removed.
 #[derive(Debug)]
 pub struct CountJob {
-    /// The tables.
+    /// The tables whose live bytes are counted.
     pub tables: Vec<Arc<Table>>,
-    /// As of a moment at which all of the tables existed.
+    /// The first retained entry of each topic, captured at a moment when all of the tables existed.
     pub floors: Floors,
 }
 

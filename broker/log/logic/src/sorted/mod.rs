@@ -1,16 +1,19 @@
-//! Old entries: sorted by topic into immutable files, with their index on disk.
+//! Storage for old entries, which are sorted by topic into immutable files with an on-disk index.
 //!
-//! A *table* is one index file and the data files that its rows point into. A row describes a *piece*: consecutive
-//! entries of one ledger in one byte range. The range holds records as a block of the log does, so a piece may be in a
-//! sorted file or still in the segment that it was written to.
+//! A *table* consists of one index file and the data files that its rows point into. A row
+//! describes a *piece*: consecutive entries of one ledger in one byte range. The range holds
+//! records in the same format as a log block, so a piece may be in a sorted file or still in its
+//! original log segment.
 //!
-//! - A [`SortJob`] makes a table from the oldest extents of the index in memory.
-//! - A [`MergeJob`] makes one table from adjacent ones. It copies the pieces of the files that it is to empty, joins
-//!   those that follow each other, and leaves out what is trimmed or [`Acknowledged`].
-//! - A [`Query`] finds a piece by position, size or time, and reads it. Or it asks the tables' [`Schedule`]s.
+//! - A [`SortJob`] builds a table from the oldest extents of the in-memory index.
+//! - A [`MergeJob`] merges adjacent tables into one. It copies the pieces out of the files to be
+//!   deleted, joins consecutive pieces, and drops entries that are trimmed or [`Acknowledged`].
+//! - A [`Query`] finds a piece by position, size or time, and reads it. It can also query the
+//!   tables' [`Schedule`]s of delayed entries.
 //!
-//! Each is an `async` function over a [`Disk`], so the runtime, the offline tools and the simulator run the same code.
-//! A job changes nothing that exists: its table counts only from the [`Change`] record that names it.
+//! Each is an `async` function over a [`Disk`], so the runtime, the offline tools and the simulator
+//! run the same code. A job never modifies existing files, and its table takes effect only with the
+//! [`Change`] record that lists it.
 
 mod cache;
 mod disk;
@@ -58,66 +61,70 @@ use crate::ranges::RangeRead;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// A piece of at least so many bytes is worth a read of its own, and is not copied to join it with others.
+/// An entry range (piece) of at least this many bytes is efficient to read on its own, and is not
+/// copied to join it with others.
 pub const LONG_BYTES: u32 = 32 << 10;
 
-/// Work that changes the tables. A shard has at most one sort, and one job of the other kinds, under way.
+/// A background job that changes a shard's tables or catalogs. A shard runs at most one sort and
+/// one other job at a time.
 #[derive(Debug)]
 pub enum Job {
-    /// See [`SortJob`].
+    /// Builds a table from the oldest entries of the log; see [`SortJob`].
     Sort(SortJob),
-    /// See [`MergeJob`].
+    /// Merges adjacent tables into one; see [`MergeJob`].
     Merge(MergeJob),
-    /// See [`CountJob`].
+    /// Counts the live bytes of tables; see [`CountJob`].
     Count(CountJob),
-    /// See [`CatalogJob`].
+    /// Writes the states of idle topics into a catalog; see [`CatalogJob`].
     Catalog(CatalogJob),
 }
 
-/// What a shard has done in the background.
+/// A read or job that a shard submits to a background thread.
 #[derive(Debug)]
 pub enum Work {
     /// A read of sorted entries.
     Read(Query),
-    /// A read of entries that are still in the log.
+    /// A read of one topic's byte ranges from blocks that are still in the log.
     Ranges(RangeRead),
-    /// A read of a stored topic.
+    /// A read of an idle topic's state from its catalog.
     Load(Load),
-    /// A job.
+    /// A sort, merge, count or catalog job, with its resource limits.
     Job(Job, JobLimits),
 }
 
-/// What a job may take of the disk.
+/// Limits on the disk bandwidth and space that a background job may use.
 #[derive(Clone, Debug, Default)]
 pub struct JobLimits {
-    /// Bytes that it may read per second; 0: any number. The shard may change this while the job runs.
+    /// Maximum read rate in bytes per second, or 0 for no limit. The shard may change it while the
+    /// job runs.
     pub rate: Arc<AtomicU64>,
-    /// The job frees room, so it may use the headroom of the disk.
+    /// Whether the job frees disk space, in which case it may use the disk's reserved headroom.
     pub frees_room: bool,
-    /// Counts the calls that the job has begun on its disk, so that a stall can be detected.
+    /// Counts the disk calls that the job has started, so that a stall can be detected.
     pub steps: Arc<AtomicU64>,
 }
 
-/// What a job has made.
+/// The result of a background job.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// The changes to append to the log.
+    /// The table changes to append to the log.
     pub changes: Vec<Change>,
-    /// Bytes that it has read.
+    /// Number of bytes that the job read.
     pub read_bytes: u64,
-    /// Bytes that it has written.
+    /// Number of bytes that the job wrote.
     pub written_bytes: u64,
-    /// Files with damage, which therefore stay.
+    /// Files in which the job found damage, and which are therefore kept.
     pub damaged: Vec<FileId>,
-    /// Of a merge: the topics that it has removed acknowledged entries of.
+    /// For a merge, the topics from which acknowledged entries were purged.
     pub purged: Vec<TopicId>,
-    /// Of a merge: why it could not take over the schedules of its tables.
+    /// For a merge, the error that prevented carrying over the input tables' schedules of delayed
+    /// entries.
     pub lost_schedule: Option<WalError>,
-    /// Of a sort: the oldest block with a planned extent that it has left for the next one.
+    /// For a sort, the oldest block with a planned extent that was left for the next sort.
     pub rest: Option<u64>,
-    /// Of a sort: the last block that it has found.
+    /// For a sort, the location of the last block found, from which the next sort can continue.
     pub resume: BlockPlace,
-    /// Of a [`CatalogJob`].
+    /// The result of a [`CatalogJob`].
     pub catalog: Option<Written>,
 }
 
@@ -128,7 +135,7 @@ impl Report {
         }
     }
 
-    /// The catalog that the job has written, and its size.
+    /// Returns the id and size in bytes of the catalog file that the job wrote, if any.
     pub fn catalog_file(&self) -> Option<(FileId, u64)> {
         let catalog = self.catalog.as_ref()?.change.added.as_ref()?;
         Some((catalog.file(), catalog.bytes()))
@@ -138,37 +145,37 @@ impl Report {
 /// The outcome of [`Work`].
 #[derive(Clone, Debug)]
 pub enum Done {
-    /// The answer to a [`Query`].
+    /// The result of a [`Query`].
     Read {
-        /// As in the query.
+        /// The topic of the query.
         topic: TopicId,
-        /// As in the query.
+        /// The target of the query.
         target: Target,
-        /// What was found.
+        /// The query's result or error.
         result: Result<Found, WalError>,
     },
-    /// The answer to a [`RangeRead`].
+    /// The result of a [`RangeRead`].
     Ranges {
-        /// The topic, and the first entry that was wanted.
+        /// The topic and the first requested entry.
         from: (TopicId, Position),
-        /// The entries that were intact from that one on.
+        /// The intact entries, starting with the first requested one.
         result: Result<Entries, WalError>,
     },
-    /// The answer to a [`Load`].
+    /// The result of a [`Load`] of an idle topic's state.
     Loaded {
-        /// The request.
+        /// The original load request.
         load: Load,
-        /// What was read.
+        /// The loaded topic state, or the read error.
         result: Result<Loaded, WalError>,
     },
-    /// A sort has ended.
+    /// The result of a sort job.
     Sorted(Result<Report, WalError>),
-    /// Any other job has ended.
+    /// The result of a merge, count or catalog job.
     Merged(Result<Report, WalError>),
 }
 
 impl Work {
-    /// The blocks of the log that it has to find.
+    /// Returns the range of log blocks that this work must locate in the segments, if any.
     pub fn blocks(&self) -> Option<RangeInclusive<u64>> {
         match self {
             Self::Ranges(read) => Some(read.blocks()),
@@ -177,7 +184,8 @@ impl Work {
         }
     }
 
-    /// Does the work. A job writes its table as `output` says; `segments` have its [blocks](Self::blocks).
+    /// Executes the work. A job writes its table according to `output`. `segments` must cover the
+    /// work's [blocks](Self::blocks).
     pub async fn run(
         &self,
         disk: &impl Disk,
@@ -215,7 +223,7 @@ impl Work {
         }
     }
 
-    /// The outcome of work that could not be done.
+    /// Returns the result that reports `error` for work that could not be executed.
     pub fn fail(&self, error: WalError) -> Done {
         match self {
             Self::Read(query) => Done::Read {

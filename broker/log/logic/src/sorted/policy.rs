@@ -1,4 +1,5 @@
-//! Which tables are merged next, and which files that empties.
+//! The merge policy: chooses which tables to merge next, and which of their files to rewrite and
+//! delete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -6,37 +7,41 @@ use std::sync::Arc;
 use super::{DATA_HEADER_LEN, FileId, Table};
 use crate::block::PAGE;
 
-/// A file with at least this percentage of live bytes is never emptied for its room.
+/// A file with at least this percentage of live bytes is never rewritten to reclaim space.
 pub const DENSE_PERCENT: u64 = 80;
-/// Tables of one level that are merged, if that copies much. Each level then copies a short piece once, and makes it so
-/// many times longer.
+/// Number of same-level tables merged at once if the merge copies much data. Each level then copies
+/// a short entry range once, and makes it this many times longer.
 pub const FAN_IN: usize = 16;
-/// The same if the merge rewrites little more than the indexes.
+/// Number of same-level tables merged at once if the merge rewrites little more than the indexes.
 const INDEX_FAN_IN: usize = 4;
-/// Tables of one merge, at most. Each takes memory for reading ahead.
+/// Maximum number of tables in one merge. Each needs memory for read-ahead.
 const TABLES_MAX: usize = 64;
-/// Files that one table may point into: their list has to fit into a record. Such a table is not merged further.
+/// Maximum number of files that one table may reference, because their list must fit into a log
+/// record. A table at this limit is not merged further.
 const SOURCES_MAX: usize = 32_768;
-/// A sorted file below this fraction of a segment is emptied by every merge, so that files do not pile up.
+/// Every merge rewrites sorted files smaller than `1 / SMALL_SHARE` of a segment, so that small
+/// files do not accumulate.
 const SMALL_SHARE: u64 = 64;
-/// One merge for room copies a segment's worth, or this fraction of all live bytes if that is more.
+/// A merge that reclaims space copies up to one segment's size, or `1 / ROUND_SHARE` of all live
+/// bytes if that is more.
 const ROUND_SHARE: u64 = 64;
-/// A merge for room rewrites at most so many bytes of schedules for each byte that it frees.
+/// A merge that reclaims space rewrites at most this many bytes of delayed-entry schedules per byte
+/// freed.
 const SCHEDULE_FACTOR: u64 = 3;
 
-/// A merge that is due.
+/// A merge chosen by the policy.
 #[derive(Debug, Eq, PartialEq)]
 pub struct Choice {
     /// Adjacent tables, oldest first.
     pub tables: Vec<Arc<Table>>,
-    /// The files to empty.
+    /// The files whose live entries the merge copies out, so that the files can be deleted.
     pub empty: BTreeSet<FileId>,
     /// The level of the new table.
     pub level: u8,
 }
 
 impl Choice {
-    /// The merge that only writes the index of a table anew.
+    /// Returns a merge that only rewrites the index of `table`.
     pub fn index_of(table: &Arc<Table>) -> Self {
         Self {
             tables: vec![Arc::clone(table)],
@@ -45,7 +50,7 @@ impl Choice {
         }
     }
 
-    /// Bytes that the merge writes, about.
+    /// Returns the estimated number of bytes that the merge writes.
     pub fn bytes(&self) -> u64 {
         let sources = self.tables.iter().flat_map(|table| &table.sources);
         let copied = sources.filter(|source| self.empty.contains(&source.file));
@@ -58,8 +63,8 @@ fn sources(tables: &[Arc<Table>]) -> usize {
     tables.iter().map(|table| table.sources.len()).sum()
 }
 
-/// The merge that keeps the number of tables logarithmic: the oldest tables of the lowest level that has enough.
-/// `is_stuck` says which files are damaged.
+/// Chooses a merge that keeps the number of tables logarithmic: the oldest tables of the lowest
+/// level that has enough of them. `is_stuck` reports whether a file is damaged.
 pub fn by_number(
     tables: &[Arc<Table>],
     segment_bytes: u64,
@@ -91,22 +96,23 @@ pub fn by_number(
     })
 }
 
-/// How a shard frees room.
+/// Parameters for choosing a merge that reclaims disk space.
 #[derive(Copy, Clone, Debug)]
 pub struct Reclaim {
-    /// The size of a segment, bytes.
+    /// The size of a log segment, in bytes.
     pub segment_bytes: u64,
-    /// Only files that are less alive than this are emptied.
+    /// Only files with less than this percentage of live bytes are rewritten.
     pub percent: u64,
-    /// Room is short, or the last merge has failed: one file is emptied at a time, and any thin segment is worth it.
+    /// Set if disk space is low or the last merge failed. Only one file is then rewritten at a
+    /// time, and any sparse segment qualifies.
     pub one_file: bool,
 }
 
-/// A file, as all tables use it.
+/// The total and live bytes of a file, summed over all tables that reference it.
 struct Use {
     bytes: u64,
     live: u64,
-    /// The indexes of the first and the last table that point into it.
+    /// The indexes of the first and last table that reference the file.
     tables: (usize, usize),
 }
 
@@ -120,13 +126,14 @@ impl Use {
     }
 }
 
-/// Whether files with so many `live` bytes waste too much: more than a fifth of these and half a segment.
+/// Returns whether `wasted` bytes exceed the tolerated amount, which is a fifth of the `live` bytes
+/// plus half a segment.
 pub fn is_wasteful(wasted: u64, live: u64, segment_bytes: u64) -> bool {
     wasted > live / 5 + segment_bytes / 2
 }
 
-/// The merge that empties the sparsest files, if the files waste too much. `segment` gives the size of a segment that
-/// would go if no table needed it.
+/// Chooses a merge that rewrites the sparsest files, if too much space is wasted. `segment` returns
+/// the size of a log segment if only tables keep it from being deleted.
 pub fn by_waste(
     tables: &[Arc<Table>],
     reclaim: Reclaim,
@@ -170,7 +177,7 @@ pub fn by_waste(
     thin.sort_by_key(|(_, used)| used.percent_alive());
     let (_, sparsest) = thin.first()?;
     let ((first, last), tables) = (sparsest.tables, span(sparsest));
-    // The merge rewrites the indexes of its tables, however little it copies.
+    // Account for the indexes, which the merge rewrites however little data it copies.
     let indexes: u64 = tables.iter().map(|table| table.index_bytes()).sum();
     let mut room = match reclaim.one_file {
         true => 1,
@@ -200,7 +207,8 @@ fn schedule_bytes(tables: &[Arc<Table>]) -> u64 {
     tables.iter().map(|table| table.schedule.bytes()).sum()
 }
 
-/// Keeps the thin files of those tables that waste enough to pay for writing their schedules anew.
+/// Keeps only the sparse files whose tables waste enough space to justify rewriting their
+/// delayed-entry schedules.
 fn keep_worthwhile(thin: &mut Vec<(FileId, Use)>, tables: &[Arc<Table>]) {
     let mut wasted = BTreeMap::<(usize, usize), u64>::new();
     for (_, used) in thin.iter() {
@@ -212,7 +220,8 @@ fn keep_worthwhile(thin: &mut Vec<(FileId, Use)>, tables: &[Arc<Table>]) {
     thin.retain(|(_, used)| wasted.contains_key(&used.tables));
 }
 
-/// The merge that drops the rows of trimmed entries from a large schedule. Their data files have gone without one.
+/// Chooses a merge that drops the rows of trimmed entries from a large delayed-entry schedule.
+/// Their data files were deleted without a merge, which left the schedule unchanged.
 pub fn by_schedule(
     tables: &[Arc<Table>],
     segment_bytes: u64,

@@ -1,7 +1,9 @@
-//! A *purge*: a merge leaves out the entries that all subscriptions have acknowledged, though earlier ones still wait.
+//! Purging: a merge drops entries that all subscriptions have acknowledged, even though earlier
+//! entries are still unacknowledged.
 //!
-//! A piece keeps its range of positions and its bytes as published, and its row counts the removed entries. They have
-//! no record, except for a short one if the piece begins with one of them. Readers get [`REMOVED`] for each.
+//! An index row keeps its range of positions and its published size, and counts the removed
+//! entries. Those entries have no record, except for a short one if the row's range begins with a
+//! removed entry. Readers get [`REMOVED`] for each of them.
 
 #[cfg(test)]
 mod tests;
@@ -10,19 +12,23 @@ use super::Row;
 use crate::ledgers::ENTRY_OVERHEAD;
 use crate::{AckState, Position, PositionSet};
 
-/// What is read in the place of a removed entry. No message has these bytes, and no part of them passes for metadata.
+/// The placeholder that readers get for a purged entry. No message has these bytes, and no part of
+/// them parses as message metadata.
 pub const REMOVED: &[u8] = b"\xffremoved";
 
-/// The entries of a topic that nothing needs, as of one moment. It shares its bitmaps with the cursors.
+/// A snapshot of the entries of a topic that all cursors have acknowledged and that may be purged.
+/// It shares its bitmaps with the cursors.
 #[derive(Clone, Debug)]
 pub struct Acknowledged {
     through: Position,
-    /// The mark-delete position of each cursor, and what it has acknowledged after that. There is at least one.
+    /// Each cursor's mark-delete position and its individually acknowledged entries. There is at
+    /// least one cursor.
     cursors: Vec<(Position, PositionSet)>,
 }
 
 impl Acknowledged {
-    /// The entries up to `through` that all of the cursors have acknowledged. `None` without a cursor.
+    /// Captures the entries up to `through` that all `cursors` have acknowledged. Returns `None` if
+    /// there is no cursor.
     pub fn new<'a>(through: Position, cursors: impl Iterator<Item = &'a AckState>) -> Option<Self> {
         let cursors = Vec::from_iter(cursors.map(|it| (it.mark_delete(), it.acked().clone())));
         (!cursors.is_empty()).then_some(Self { through, cursors })
@@ -36,7 +42,8 @@ impl Acknowledged {
                 .all(|(mark, acked)| at <= *mark || acked.contains(at))
     }
 
-    /// Bytes that a purge of a piece would free, if its entries were of one size.
+    /// Estimates the bytes that purging `row` would free, assuming that all its entries have the
+    /// same size.
     pub(super) fn waste(&self, row: &Row) -> u64 {
         let stored = u64::from(row.count.saturating_sub(row.removed));
         let dead = self.count(row).saturating_sub(row.removed.into());
@@ -44,7 +51,7 @@ impl Acknowledged {
         bytes.saturating_mul(dead).checked_div(stored).unwrap_or(0)
     }
 
-    /// The number of them in a piece.
+    /// Returns the number of entries in `row` that all cursors have acknowledged.
     fn count(&self, row: &Row) -> u64 {
         let (first, last) = (row.start(), row.end().before());
         let all = u64::from(row.count);

@@ -1,5 +1,6 @@
-//! The bytes of a piece: framed entry records, as in a block. Each has its own checksum and names its topic and
-//! position, so damage costs single entries, and a file can be read without its index.
+//! The format of a table's data files: framed entry records, as in a log block. Each record has its
+//! own checksum and names its topic and position, so damage loses only single entries, and a file
+//! can be read without its index.
 //!
 //! ```text
 //! data file  header | pieces, back to back | zeros up to the next page
@@ -12,17 +13,19 @@ use crate::{Position, TopicId};
 
 use super::{FileId, REMOVED, Row};
 
-/// Bytes of a data file's header.
+/// Size of a data file's header, in bytes.
 pub const DATA_HEADER_LEN: usize = 32;
 const MAGIC: u32 = u32::from_le_bytes(*b"VSRT");
 const VERSION: u32 = 1;
 
-/// What the first bytes of a data file state. Only a repair needs them: the rows of an index have the same.
+/// The header of a table's data file. Only a repair needs it, because the index rows hold the same
+/// information.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct DataHeader {
-    /// The file.
+    /// The id of the data file.
     pub file: FileId,
-    /// Start value of the records' checksums. No client knows it, so no message can pass for a record.
+    /// The seed for the records' checksums. No client knows it, so no message bytes can be mistaken
+    /// for a record.
     pub salt: u32,
 }
 
@@ -55,7 +58,7 @@ pub struct StoredEntry<'a> {
     pub topic: TopicId,
     /// The entry's position.
     pub at: Position,
-    /// The entry as published.
+    /// The entry's bytes as published.
     pub data: &'a [u8],
 }
 
@@ -63,7 +66,8 @@ pub struct StoredEntry<'a> {
 pub(super) fn put_entry(out: &mut Vec<u8>, salt: u32, entry: &StoredEntry<'_>) {
     let start = out.len();
     let len = ((ENTRY_HEAD + entry.data.len()) as u32).to_le_bytes();
-    // The length stands in the checksum's field for a moment, so that one pass covers it and the body.
+    // Temporarily write the length into the checksum field, so that one contiguous pass checksums
+    // both the length and the body.
     out.extend_from_slice(&len);
     out.extend_from_slice(&len);
     out.extend_from_slice(&entry_head(entry.topic, entry.at.ledger, entry.at.entry));
@@ -72,7 +76,8 @@ pub(super) fn put_entry(out: &mut Vec<u8>, salt: u32, entry: &StoredEntry<'_>) {
     put_at(out, start + 4, &crc.to_le_bytes());
 }
 
-/// The framed records of `bytes`, as far as their lengths lead. They are not verified.
+/// Iterates over the framed records in `bytes` by following their length fields. Checksums are not
+/// verified.
 pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let len = u32_at(bytes, 0) as usize;
@@ -82,12 +87,14 @@ pub(super) fn frames(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The topic and the position that the record at the start of `bytes` claims to have, if it is an entry.
+/// Returns the unverified topic and position of the record at the start of `bytes`, if it is an
+/// entry record.
 pub(super) fn claim(bytes: &[u8]) -> Option<(TopicId, Position)> {
     entry_of(bytes.get(FRAME_LEN..)?)
 }
 
-/// The entry whose record is at the start of `bytes`, and the record's length. `None` if there is no intact one.
+/// Decodes and verifies the entry record at the start of `bytes`. Returns the entry and the
+/// record's length, or `None` if the record is not an intact entry.
 pub fn entry_at(bytes: &[u8], salt: u32) -> Option<(StoredEntry<'_>, usize)> {
     let frame = frames(bytes).next()?;
     let (topic, at) = claim(frame)?;
@@ -98,9 +105,11 @@ pub fn entry_at(bytes: &[u8], salt: u32) -> Option<(StoredEntry<'_>, usize)> {
     Some((StoredEntry { topic, at, data }, frame.len()))
 }
 
-/// The intact entries of a piece, given the bytes of its range. In a segment other records may stand between them.
+/// Iterates over the intact entries of `row`, given the bytes of its range. In a log segment, other
+/// records may lie between them.
 ///
-/// Removed entries are [`REMOVED`]. If any other is missing, the two kinds cannot be told apart, and both are left out.
+/// Purged entries are returned as [`REMOVED`]. If any other entry is missing, purged and damaged
+/// entries cannot be distinguished, and both are omitted.
 pub fn entries_of<'a>(
     row: &Row,
     bytes: &'a [u8],

@@ -1,4 +1,5 @@
-//! Reads a damaged piece: which of its entries are intact, and which are lost.
+//! Reads a damaged entry range (piece) of a table, and determines which of its entries are intact
+//! and which are lost.
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,11 @@ use crate::block::{BlockHeader, HEADER_LEN};
 use crate::record::{entry_data, entry_head, entry_of};
 use crate::wal::WalError;
 
-/// Bytes that are read at once in the search for a block.
+/// Read-ahead size in bytes when searching a segment for a block.
 const AHEAD_BYTES: usize = 256 << 10;
 
-/// The run of intact entries that begins with `wanted`, or the run of lost ones around it.
+/// Returns the run of intact entries that starts at `wanted` or, if that entry is lost, the run of
+/// lost entries around it.
 pub(super) async fn read(disk: &impl Disk, row: &Row, wanted: Position) -> Result<Found, WalError> {
     let damage = |what: &str| disk.damage(row.file, row.offset.into(), what);
     let records = match (row.len, row.salt) {
@@ -63,10 +65,12 @@ async fn of_piece(disk: &impl Disk, row: &Row) -> Result<Vec<Piece>, WalError> {
     Ok(pieces(&block, block.len(), row.salt))
 }
 
-/// The records of a block that was missing when it was sorted, if its segment has come back.
+/// Returns the records of a block that was missing when it was sorted, if its segment has since
+/// been restored.
 async fn of_block(disk: &impl Disk, row: &Row) -> Result<Vec<Piece>, WalError> {
     let mut window = Window::default();
-    // Where the next block begins in a packed segment, and in a padded one.
+    // The candidate offsets of the next block, which differ between segments with and without page
+    // padding.
     let mut places = vec![u64::from(row.offset)];
     while let Some(offset) = places.pop() {
         let raw = window

@@ -1,7 +1,8 @@
-//! Makes a table from extents of the log.
+//! The sort job, which builds a table from extents of the log.
 //!
-//! The job goes through the blocks in their order. An extent that is long and dense stays in its segment and only gets
-//! a row. The entries of all others are gathered in memory, and written in the order of topic and position.
+//! The job reads the blocks in order. A long, dense extent stays in its segment and only gets an
+//! index row. The entries of all other extents are collected in memory and written in topic and
+//! position order.
 
 mod blocks;
 
@@ -22,28 +23,30 @@ use crate::stored::{Framing, Span};
 use crate::wal::{Segment, WalError};
 use crate::{Extent, Position, TopicId};
 
-/// A job ends when it has read this many times the bytes that it may gather.
+/// A sort job stops after reading this multiple of its buffer size.
 const READ_FACTOR: u64 = 8;
-/// Of so many copied entries, one is looked at for a delivery time. A prime, so that few patterns escape it.
+/// Every `SAMPLE_STEP`th copied entry is checked for a delivery time. The value is prime, so that
+/// few periodic patterns escape the sampling.
 const SAMPLE_STEP: i64 = 13;
 
-/// A segment, and what it takes to find its blocks.
+/// A log segment, with the information needed to locate its blocks.
 #[derive(Clone, Debug)]
 pub struct SegmentMap {
-    /// The segment.
+    /// The segment's id, block range and size.
     pub segment: Segment,
-    /// The nonce of its blocks.
+    /// The nonce that the segment's blocks carry.
     pub nonce: u64,
-    /// The epoch of its blocks.
+    /// The epoch of the segment's blocks.
     pub epoch: u64,
-    /// The page numbers of its blocks, as far as they are known. The first block is on page 1.
+    /// The page number at which each block starts, as far as known. The first block is on page 1.
     pub pages: Vec<u32>,
-    /// Its blocks follow each other from its first byte on, without padding. It was never recycled.
+    /// Whether the blocks are packed: contiguous from the file's first byte, without padding. Such
+    /// a file has never been recycled.
     pub is_packed: bool,
 }
 
 impl SegmentMap {
-    /// The map of a segment whose blocks are packed.
+    /// Creates the map of a segment whose blocks are contiguous and unpadded.
     pub fn packed(segment: Segment) -> Self {
         Self {
             segment,
@@ -54,7 +57,7 @@ impl SegmentMap {
         }
     }
 
-    /// The offset of one of its blocks, if that is known.
+    /// Returns the file offset of block `seq`, if it is known.
     pub(crate) fn offset_of(&self, seq: u64) -> Option<u64> {
         let page = self.pages.get((seq - self.segment.first_seq) as usize)?;
         Some(u64::from(*page) * PAGE as u64)
@@ -88,7 +91,8 @@ impl SegmentMap {
     }
 }
 
-/// Where a block was found, so that the search for a later one need not begin with its segment.
+/// The location at which a block was found, so that the search for a later block need not start at
+/// the beginning of the segment.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct BlockPlace {
     segment: u64,
@@ -96,26 +100,26 @@ pub struct BlockPlace {
     offset: u64,
 }
 
-/// An extent that is to be sorted.
+/// An extent of the in-memory index that a sort job will move into a table.
 #[derive(Copy, Clone, Debug)]
 pub struct PlannedExtent {
-    /// The topic.
+    /// The id of the extent's topic.
     pub topic: TopicId,
-    /// The ledger.
+    /// The id of the extent's ledger.
     pub ledger: i64,
-    /// The extent.
+    /// The extent's location and size in the log.
     pub extent: Extent,
-    /// The number of its entries.
+    /// Number of entries in the extent.
     pub count: u32,
-    /// Bytes of all earlier entries of the ledger.
+    /// Total size of all earlier entries in the ledger, in bytes.
     pub before: u64,
-    /// The oldest block of this and all later extents of the topic. That is the extent's own block, unless a version
-    /// that cleaned segments has moved the entries.
+    /// The oldest block among this and all later extents of the topic. This is the extent's own
+    /// block, unless the segment cleaning of an older version has moved entries.
     pub turn: u64,
 }
 
 impl PlannedExtent {
-    /// The row for all of the extent, without a location.
+    /// Returns an index row that covers the whole extent, without a file location.
     fn row(&self) -> Row {
         let overhead = self.count.saturating_mul(ENTRY_OVERHEAD);
         Row {
@@ -130,54 +134,62 @@ impl PlannedExtent {
     }
 }
 
-/// Sorts the oldest of some extents: as many as its memory and the disk hold.
+/// A job that sorts the oldest of the given extents into a new table, as many as fit in its memory
+/// and on disk.
 #[derive(Debug)]
 pub struct SortJob {
-    /// The number of this sort.
+    /// The sequence number of this sort within its shard.
     pub sort: u64,
-    /// The first unsorted extents of some topics, in the order of topic and position. All are in committed blocks.
+    /// The oldest unsorted extents of some topics, ordered by topic and position. All are in
+    /// committed blocks.
     pub extents: Vec<PlannedExtent>,
-    /// The first and the last of these blocks.
+    /// The range of blocks that contain the extents.
     pub blocks: RangeInclusive<u64>,
-    /// Blocks and wall clock times, both rising: all blocks up to each were stored by then. The last covers all extents.
+    /// Ascending pairs of block number and wall-clock time: all blocks up to that number were
+    /// stored by that time. The last pair covers all extents.
     pub stored: Vec<(u64, u64)>,
-    /// Bytes of entries that it gathers; the last block may add to them.
+    /// Size of the buffer for collected entries, in bytes. The last block may exceed it.
     pub gather_bytes: usize,
-    /// The ids of segments that there is no room to copy, in rising order. All their extents stay where they are.
+    /// The ids of the segments that cannot be copied for lack of disk space, in ascending order.
+    /// All their extents stay in place.
     pub dense: Vec<u64>,
-    /// Where the last sort has ended.
+    /// The block location at which the previous sort ended.
     pub resume: BlockPlace,
-    /// Reads have failed for so long that a few unreadable ranges count as damage.
+    /// Whether a few unreadable ranges are treated as damage. Set after reads have failed for a
+    /// long time.
     pub gives_up: bool,
-    /// The topics of the schedule, to which the job adds those that it sees delays in. `None`: it writes no schedule.
+    /// The topics whose delayed entries the table indexes. The job adds topics in which it finds
+    /// delayed entries. With `None`, no schedule is written.
     pub scheduled: Option<TopicIds>,
 }
 
-/// An entry in [`Gathered::data`].
+/// The location of a copied entry in [`Gathered::data`].
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Copied {
-    /// The index of its extent in the job.
+    /// The index of the entry's extent in the job's list.
     extent: u32,
     entry: u32,
     offset: u32,
     len: u32,
 }
 
-/// What was found in the blocks.
+/// The entries and index rows that a sort job has collected from the blocks.
 #[derive(Debug, Default)]
 struct Gathered {
     data: Vec<u8>,
     copied: Vec<Copied>,
     /// The rows of the extents that stay in their segments, each with the index of the extent.
     kept: Vec<(u32, Row)>,
-    /// By block, where the records are that could not all be copied: a row with only a location.
+    /// For each block whose records could not all be copied, the location of those records, as a
+    /// row with no other fields set.
     damaged: FxHashMap<u64, Row>,
-    /// See [`SortJob::scheduled`].
+    /// The topics whose delayed entries the table indexes; see [`SortJob::scheduled`].
     scheduled: Option<TopicIds>,
 }
 
 impl Gathered {
-    /// Bytes of the table, if it has a row for each of so many extents.
+    /// Estimates the size of the table in bytes, assuming one index row for each of `extents`
+    /// extents.
     fn table_bytes(&self, extents: usize) -> u64 {
         let entries = self.data.len() + self.copied.len() * ENTRY_OVERHEAD as usize;
         let copies = 1 + usize::from(self.scheduled.as_ref().is_some_and(|it| !it.is_empty()));
@@ -188,7 +200,7 @@ impl Gathered {
         self.scheduled.as_ref().is_some_and(|it| it.contains(topic))
     }
 
-    /// Adds a topic to the schedule if this entry of it is delayed.
+    /// Adds `topic` to the schedule if the sampled entry `data` has a delivery time.
     fn sample(&mut self, topic: TopicId, data: &[u8]) {
         if let Some(topics) = &mut self.scheduled
             && !topics.contains(topic)
@@ -199,7 +211,8 @@ impl Gathered {
         }
     }
 
-    /// Notes where the records of the block at `offset` are, counted from there.
+    /// Records the location of a damaged block's records. `records` is relative to the block's file
+    /// `offset`.
     fn note_damage(&mut self, seq: u64, offset: u64, records: Range<u32>, salt: u32) {
         let (offset, len) = (offset as u32 + records.start, records.end - records.start);
         self.damaged.insert(
@@ -213,9 +226,9 @@ impl Gathered {
         );
     }
 
-    /// Takes the intact entries of some extents out of the records of their block.
+    /// Copies the intact entries of the given extents from the `records` of their block.
     fn copy(&mut self, to_copy: &[(u32, &PlannedExtent)], records: &[u8], salt: u32) {
-        // By topic, the index of the extent that its next entry is expected in.
+        // For each topic, the index of the extent in which its next entry is expected.
         let mut next = FxHashMap::with_capacity_and_hasher(to_copy.len(), FxBuildHasher);
         next.extend(
             to_copy
@@ -262,7 +275,7 @@ impl Gathered {
 }
 
 impl SortJob {
-    /// Bytes of a request to a disk that [is hurried](Disk::is_hurried).
+    /// Returns the request size in bytes to use when the job is [urgent](Disk::is_hurried).
     fn long_request(&self) -> usize {
         self.gather_bytes / 8
     }
@@ -293,7 +306,8 @@ impl SortJob {
             }
             blocks.gather(group, &mut gathered).await?;
             taken += group.len();
-            // The search for the first block does not count.
+            // Set the read limit after the first block, so that the search for that block does not
+            // count.
             read_max =
                 read_max.min(blocks.window.read_bytes + READ_FACTOR * self.gather_bytes as u64);
         }
@@ -326,7 +340,7 @@ impl SortJob {
         Ok(report)
     }
 
-    /// Writes the schedule, and ends the table.
+    /// Writes the schedule of delayed entries, and completes the table.
     async fn finish(
         &self,
         writer: TableWriter<'_, impl Disk>,
@@ -375,7 +389,8 @@ impl SortJob {
             let count = copied.iter().take_while(|it| it.extent == index).count();
             let own = copied.split_off(..count).unwrap_or_default();
             if count != planned.count as usize {
-                // The row keeps the segment, in which reads find what is intact.
+                // Some entries are damaged. Point the row into the segment, which keeps the segment
+                // alive so that reads can recover the intact entries.
                 let place = gathered.damaged.get(&{ planned.extent.seq });
                 let Row {
                     offset, len, salt, ..

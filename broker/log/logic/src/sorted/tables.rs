@@ -9,70 +9,76 @@ use crate::fields::{Reader, put_i64, put_len, put_u32, put_u64};
 use crate::idle::TopicIds;
 use crate::{Damage, Malformed, Position, TopicId};
 
-/// No shard makes more sorts: a higher number is damage, and products with it do not overflow.
+/// Upper bound on a shard's sort numbers. A higher number indicates damage; the bound keeps
+/// multiplications from overflowing.
 pub(crate) const SORTS_MAX: u64 = 1 << 46;
-/// Set in the stored number of pages if a schedule follows the sources. Only from format 8 on.
+/// Flag in a table's encoded page count, set if a schedule descriptor follows the list of data
+/// files. Used from format 8 on.
 const HAS_SCHEDULE: u32 = 1 << 31;
 
-/// A file that rows of a table point into.
+/// A data file or log segment that the rows of a table point into.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub struct Source {
-    /// The file.
+    /// The id of the data file or segment.
     pub file: FileId,
-    /// The size of a sorted file; 0 for a segment.
+    /// The file's size in bytes, or 0 for a log segment.
     pub bytes: u64,
-    /// [`Row::stored_bytes`](super::Row::stored_bytes) of the rows that were live when they were last counted.
+    /// The sum of [`Row::stored_bytes`](super::Row::stored_bytes) over the file's rows that were
+    /// live at the last count.
     pub live: u64,
 }
 
-/// An index file, and the files that it points into.
+/// The descriptor of a sorted table: an immutable index file, and the data files that it points
+/// into.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Table {
-    /// The number in the name of its index.
+    /// The table's id, which is the number in its index file's name.
     pub id: u64,
-    /// The first and the last sort whose entries it has. Sorts are numbered from 1; `vela reshard` writes number 0.
+    /// The numbers of the first and last sort jobs whose entries the table holds. Sorts are
+    /// numbered from 1; `vela reshard` uses number 0.
     pub sorts: (u64, u64),
-    /// How many merges by number have led to it.
+    /// The table's merge level: how many rounds of count-triggered merges produced it.
     pub level: u8,
-    /// Pages of the index, without the schedule.
+    /// Number of pages in the index, excluding the schedule.
     pub pages: u32,
-    /// In the order of their ids.
+    /// The data files and segments that the table points into, sorted by id.
     pub sources: Vec<Source>,
-    /// Its delayed entries by delivery time.
+    /// The table's index of delayed entries by delivery time.
     pub schedule: Schedule,
 }
 
 impl Table {
-    /// The index and the sources.
+    /// Iterates over the table's data files, segments and index file.
     pub fn files(&self) -> impl Iterator<Item = FileId> {
         let sources = self.sources.iter().map(|source| source.file);
         sources.chain([FileId::index(self.id)])
     }
 
-    /// Its files other than segments, each with its size.
+    /// Iterates over the table's files other than log segments, each with its size in bytes.
     pub fn sizes(&self) -> impl Iterator<Item = (FileId, u64)> {
         let sorted = self.sources.iter().filter(|it| it.file.as_part().is_some());
         let index = (FileId::index(self.id), self.index_bytes());
         sorted.map(|it| (it.file, it.bytes)).chain([index])
     }
 
-    /// Those of [`Self::sizes`] that its own job has written.
+    /// Iterates over the files in [`Self::sizes`] that were written by the job that created this
+    /// table.
     pub fn written(&self) -> impl Iterator<Item = (FileId, u64)> {
         let own = FileId::index(self.id)..FileId::index(self.id + 1);
         self.sizes().filter(move |(file, _)| own.contains(file))
     }
 
-    /// Bytes of the index file.
+    /// Returns the size of the index file in bytes, including the schedule.
     pub fn index_bytes(&self) -> u64 {
         u64::from(self.pages) * PAGE as u64 + self.schedule.bytes()
     }
 
-    /// Bytes that were live when they were last counted.
+    /// Returns the table's live bytes as of the last count.
     pub fn live(&self) -> u64 {
         self.sources.iter().map(|source| source.live).sum()
     }
 
-    /// The source with this id.
+    /// Returns the table's entry for the data file or segment `file`.
     pub fn source(&self, file: FileId) -> Option<&Source> {
         let index = self.sources.binary_search_by_key(&file, |it| it.file);
         self.sources.get(index.ok()?)
@@ -126,24 +132,26 @@ impl Table {
     }
 }
 
-/// The content of [`Record::Tables`](crate::Record::Tables). It applies as a whole or not at all.
+/// The content of [`Record::Tables`](crate::Record::Tables): an atomic change to the list of sorted
+/// tables.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Change {
-    /// The ids of the tables that go.
+    /// The ids of the tables to remove.
     pub removed: Vec<u64>,
-    /// The table that comes.
+    /// The table to add, if any.
     pub added: Option<Arc<Table>>,
-    /// Of a sort: each topic's last entry that is read from the new table from now on, in the order of the topics.
+    /// For a sort, the last entry of each topic that is now read from the new table, sorted by
+    /// topic id.
     pub sorted: Vec<(TopicId, Position)>,
 }
 
 impl Change {
-    /// The number of the sort that has made the change.
+    /// Returns the last sort number of the added table, or 0 if no table is added.
     pub fn sort(&self) -> u64 {
         self.added.as_ref().map_or(0, |table| table.sorts.1)
     }
 
-    /// The bytes of the record.
+    /// Encodes the change as the payload of a log record.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         put_len(&mut out, self.removed.len());
@@ -159,10 +167,10 @@ impl Change {
         out
     }
 
-    /// Reads the bytes of a record.
+    /// Decodes the change from the payload of a log record.
     ///
     /// # Errors
-    /// [`Malformed`] if they are no change.
+    /// Returns [`Malformed`] if the bytes are not a valid table change.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let (mut r, mut change) = (Reader::new(bytes), Self::default());
         for _ in 0..r.count(8)? {
@@ -180,13 +188,15 @@ impl Change {
     }
 }
 
-/// The tables of a shard, oldest first. So each topic's entries are in the order of their positions.
+/// The sorted tables and catalogs of a shard. Tables are ordered oldest first, so each topic's
+/// entries appear in position order.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Tables {
     tables: Vec<Arc<Table>>,
-    /// The number of the last sort.
+    /// The number of the most recent sort job.
     sorts: u64,
-    /// They are listed here so that whatever keeps, copies or deletes the files of tables does the same with them.
+    /// The shard's catalogs. They are listed here so that all code that keeps, copies or deletes
+    /// table files also handles them.
     catalogs: Vec<Catalog>,
 }
 
@@ -196,30 +206,32 @@ impl Tables {
         &self.tables
     }
 
-    /// The number that the next sort gets.
+    /// Returns the number that the next sort job will get.
     pub fn next_sort(&self) -> u64 {
         self.sorts.saturating_add(1)
     }
 
-    /// A sort with this number has happened, though its record may be lost.
+    /// Records that sort number `sort` has been used, even though its log record may be lost.
     pub(crate) fn imply_sort(&mut self, sort: u64) {
         self.sorts = self.sorts.max(sort);
     }
 
-    /// The tables that have entries of the sorts from `first` to `last`.
+    /// Returns the tables that hold entries from the sort jobs numbered `first` to `last`.
     pub fn of_sorts(&self, (first, last): (u64, u64)) -> &[Arc<Table>] {
         let start = self.tables.partition_point(|table| table.sorts.1 < first);
         let end = self.tables.partition_point(|table| table.sorts.0 <= last);
         self.tables.get(start..end).unwrap_or_default()
     }
 
-    /// All files that the tables need, and the catalogs. A segment may be named more than once.
+    /// Iterates over all files that the tables need, and the catalog files. A segment may appear
+    /// more than once.
     pub fn files(&self) -> impl Iterator<Item = FileId> {
         let files = self.tables.iter().flat_map(|table| table.files());
         files.chain(self.catalogs.iter().map(Catalog::file))
     }
 
-    /// Those of [`Self::files`] that are no segments, each with its size.
+    /// Iterates over the files in [`Self::files`] that are not log segments, each with its size in
+    /// bytes.
     pub fn sizes(&self) -> impl Iterator<Item = (FileId, u64)> {
         self.tables
             .iter()
@@ -234,14 +246,14 @@ impl Tables {
             .fold(0, u64::max)
     }
 
-    /// Whether a table needs the file, or it is one of the catalogs.
+    /// Returns whether `file` is referenced by a table or is one of the catalogs.
     pub fn needs(&self, file: FileId) -> bool {
         let has =
             |table: &Arc<Table>| file == FileId::index(table.id) || table.source(file).is_some();
         self.tables.iter().any(has) || self.catalogs.iter().any(|it| it.file() == file)
     }
 
-    /// The catalogs.
+    /// Returns the descriptors of the shard's catalogs (files of idle topic states).
     pub fn catalog_list(&self) -> &[Catalog] {
         &self.catalogs
     }
@@ -251,30 +263,32 @@ impl Tables {
         self.catalogs.iter().map(|it| (it.file(), it.bytes()))
     }
 
-    /// The number of topics that are live in a catalog.
+    /// Returns the number of topics whose current state is in a catalog.
     pub fn stored(&self) -> usize {
         self.catalogs.iter().map(|it| it.live.len() as usize).sum()
     }
 
-    /// Whether a topic is live in a catalog.
+    /// Returns whether a topic's current state is in a catalog.
     pub fn is_stored(&self, topic: TopicId) -> bool {
         self.catalogs.iter().any(|it| it.live.contains(topic))
     }
 
-    /// A topic was loaded or deleted. True if it was live in a catalog.
+    /// Marks a topic's state in its catalog as obsolete, after the topic was loaded or deleted.
+    /// Returns true if a catalog held the topic's current state.
     pub fn supersede(&mut self, topic: TopicId) -> bool {
         self.catalogs.iter_mut().any(|it| it.live.remove(topic))
     }
 
-    /// Forgets the catalogs, and with them the topics that are live there.
+    /// Removes all catalogs from the list, and with them the topics stored in them.
     pub fn drop_catalogs(&mut self) {
         self.catalogs.clear();
     }
 
-    /// Replaces catalogs, and returns those that go.
+    /// Applies a change to the list of catalogs, and returns the removed catalogs.
     ///
     /// # Errors
-    /// [`Damage::Tables`] if one to remove is unknown, or a stored topic would be in none or in two; nothing changes then.
+    /// Returns [`Damage::Tables`] and changes nothing if a catalog to remove is unknown, or if a
+    /// stored topic would end up in no catalog or in two.
     pub fn change_catalogs(&mut self, change: &CatalogChange) -> Result<Vec<Catalog>, Damage> {
         let goes = |catalog: &Catalog| change.removed.contains(&catalog.id);
         let fits = |old: &Catalog| match (&change.added, goes(old)) {
@@ -296,7 +310,8 @@ impl Tables {
         self.catalogs.iter().for_each(|it| it.encode(out));
     }
 
-    /// Returns the topics that are live in them.
+    /// Decodes the list of catalogs from a checkpoint, and returns the ids of the topics stored in
+    /// them.
     pub(crate) fn decode_catalogs(&mut self, r: &mut Reader<'_>) -> Result<TopicIds, Malformed> {
         let mut stored = TopicIds::new();
         for _ in 0..r.count(28)? {
@@ -310,10 +325,11 @@ impl Tables {
         }
     }
 
-    /// Replaces tables, and returns those that go.
+    /// Applies a change to the list of tables, and returns the removed tables.
     ///
     /// # Errors
-    /// [`Damage::Tables`] if one to remove is unknown, or the new one overlaps one that stays; nothing changes then.
+    /// Returns [`Damage::Tables`] and changes nothing if a table to remove is unknown, or if the
+    /// new table overlaps a remaining one.
     pub fn apply(&mut self, change: &Change) -> Result<Vec<Arc<Table>>, Damage> {
         let (removed, mut tables): (Vec<_>, Vec<_>) =
             (self.tables.iter().cloned()).partition(|table| change.removed.contains(&table.id));

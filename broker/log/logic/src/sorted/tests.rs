@@ -1,4 +1,5 @@
-//! Tables against a model: whatever is sorted, merged and trimmed, every entry is found by position, byte and time.
+//! Tests tables against a model: after any sorts, merges and trims, every entry can be found by
+//! position, byte offset and time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -53,7 +54,7 @@ impl Disk for Files {
     }
 }
 
-/// Entries of a ledger.
+/// Number of entries per ledger.
 const LEDGER: u64 = 50;
 
 fn position(number: u64) -> Position {
@@ -75,12 +76,12 @@ fn bytes_before(topic: TopicId, number: u64) -> u64 {
     earlier.map(|it| data(topic, it).len() as u64).sum()
 }
 
-/// Entry n of each topic is stored at time n.
+/// A test shard with sorted tables, in which entry n of each topic is stored at time n.
 #[derive(Default)]
 struct Model {
     files: Files,
     tables: Tables,
-    /// The numbers of each topic's entries.
+    /// The range of entry numbers that each topic retains.
     topics: BTreeMap<TopicId, std::ops::Range<u64>>,
 }
 
@@ -94,7 +95,7 @@ impl Model {
         }
     }
 
-    /// Adds a table with so many new entries of each topic.
+    /// Adds a table with the given number of new entries for each topic.
     fn add(&mut self, counts: &BTreeMap<TopicId, u64>) {
         let mut writer = TableWriter::new(&self.files, self.output());
         for (&topic, count) in counts {
@@ -181,7 +182,8 @@ impl Model {
         assert_eq!(entries.bytes_before(at), Some(before));
         let entries = self.entries(topic, Target::Byte(at.ledger, before), guess);
         assert_eq!(entries.unwrap().with_byte(before), Some(at));
-        // The piece before the one with this entry.
+        // A search by storage time must find the index row just before the row that holds this
+        // entry.
         let own = self.entries(topic, Target::Entry(at), 0).unwrap().start;
         let Ok(Found::Piece(older)) = self.find(topic, Target::Stored(number), guess) else {
             panic!("no answer");
@@ -191,7 +193,8 @@ impl Model {
             _ => piece.end,
         });
         let next = next.unwrap_or(position(self.topics[&topic].start));
-        // A merge gives the entries that it copies the time of their whole piece.
+        // A merge gives all entries that it joins into one row the same storage time, so the search
+        // may then stop earlier.
         let is_merged = self.tables.all().iter().any(|table| table.level > 0);
         assert!(next == own || (is_merged && next < own), "{next} {own}");
     }
@@ -200,9 +203,10 @@ impl Model {
 #[derive(Clone, Debug)]
 enum Op {
     Add(BTreeMap<TopicId, u64>),
-    /// From a table on, so many; and whether all files are emptied.
+    /// Merges tables. The fields are the first table's index, the number of tables, and whether all
+    /// their files are rewritten.
     Merge(usize, usize, bool),
-    /// The first ledger of every third topic from this one on.
+    /// Trims the first ledger of every third topic, starting with this one.
     Trim(TopicId),
     Count,
 }
@@ -249,7 +253,7 @@ proptest! {
 
 #[test]
 fn a_search_reads_one_page_of_each_level() {
-    // The numbers of rows at which an index gets a further level, and one more.
+    // Use row counts that exactly fill an index level, and counts with one more row.
     for (rows, levels) in [(60, 1), (61, 2), (3600, 2), (3601, 3)] {
         let mut model = Model::default();
         model.add(&(0..rows).map(|topic| (topic * 11, 1)).collect());

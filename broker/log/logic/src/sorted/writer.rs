@@ -1,4 +1,4 @@
-//! Writes a table from entries and rows in rising order.
+//! Writes a sorted table from entries and index rows in ascending order.
 
 use std::collections::BTreeMap;
 
@@ -14,27 +14,30 @@ use crate::idle::TopicIds;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// A piece ends at about this size, bytes. Reading one entry reads its piece.
+/// Target size in bytes of a piece, which is the entry range of one index row. Reading one entry
+/// reads its whole piece.
 const PIECE_BYTES: usize = 128 << 10;
-/// A piece with removed entries ends at so many entries, each of which takes a reader some memory,
+/// Maximum number of entries in one index row. This limits rows with purged entries, each of which
+/// still costs a reader some memory.
 const PIECE_ENTRIES: u32 = 16_384;
-/// or at so many bytes as published.
+/// Maximum published size of the entries in one index row, in bytes. This limits rows with purged
+/// entries.
 const PUBLISHED_BYTES: u32 = 1 << 30;
-/// Bytes that are written at once, about. A receipt may wait for one such write.
+/// Approximate number of bytes per write call. A send receipt may be delayed by one such write.
 pub(super) const WRITE_BYTES: usize = 256 << 10;
 
-/// What a new table gets from the store.
+/// The parameters that the storage layer assigns to a new table.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Output {
-    /// An id that no file of the shard has.
+    /// The table's id, which no existing file of the shard uses.
     pub table: u64,
-    /// A number that no client knows, see [`DataHeader::salt`].
+    /// The checksum seed, which no client knows; see [`DataHeader::salt`].
     pub salt: u32,
-    /// The size at which a data file ends, bytes. Room is freed a file at a time.
+    /// The size in bytes at which a data file is closed. Disk space is freed one file at a time.
     pub file_bytes: u64,
 }
 
-/// A file that is being written.
+/// A buffered writer for a new table file.
 #[derive(Debug)]
 pub(super) struct Appender {
     file: FileId,
@@ -74,17 +77,20 @@ impl Appender {
     }
 }
 
-/// Which entries a piece takes. Only a topic with a schedule has more than one kind.
+/// The kind of entries that the current index row (piece) accepts. Only topics with delayed entries
+/// use kinds other than `Plain`.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 enum PieceKind {
     Plain,
-    /// Large entries without a delay. A purge takes the entries of a piece to be of one size.
+    /// Large entries without a delay. They are kept apart because purging assumes that a row's
+    /// entries have similar sizes.
     Large,
-    /// One large delayed entry, which is read by itself.
+    /// A single large delayed entry, so that it can be read on its own.
     Single,
 }
 
-/// Writes one table. Short pieces and long ones go into different files, so that a merge empties whole files.
+/// Writes one sorted table. Short and long entry ranges (pieces) go into separate files, so that a
+/// merge can rewrite and delete whole files.
 #[derive(Debug)]
 pub struct TableWriter<'a, D> {
     disk: &'a D,
@@ -93,23 +99,23 @@ pub struct TableWriter<'a, D> {
     index_file: Appender,
     short: Option<Appender>,
     long: Option<Appender>,
-    /// Data files that were begun.
+    /// Number of data files started so far.
     parts: u32,
-    /// The piece that entries are added to, and its records.
+    /// The index row that entries are currently added to, and (`records`) its encoded records.
     piece: Option<Row>,
     records: Vec<u8>,
     kind: PieceKind,
-    /// Bytes of entries that are written at once.
+    /// Number of bytes of entries to buffer before each write.
     write_bytes: usize,
-    /// The topics of the schedule.
+    /// The topics whose delayed entries the table's schedule will index.
     scheduled: TopicIds,
-    /// The end of the last row.
+    /// The topic and end position of the last row written.
     end: (TopicId, Position),
     sources: BTreeMap<FileId, Source>,
 }
 
 impl<'a, D: Disk> TableWriter<'a, D> {
-    /// Begins a table. It has no file until it has a row.
+    /// Starts a new table. No file is created until the table has a row.
     pub fn new(disk: &'a D, output: Output) -> Self {
         Self {
             disk,
@@ -129,7 +135,8 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         }
     }
 
-    /// Begins a table with a schedule of these topics, which follows [`Self::end_pieces`].
+    /// Starts a table with a delayed-entry schedule for the `scheduled` topics. The schedule is
+    /// written after [`Self::end_pieces`].
     pub(super) fn with_schedule(disk: &'a D, output: Output, scheduled: TopicIds) -> Self {
         Self {
             scheduled,
@@ -141,15 +148,16 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         self.write_bytes = bytes.max(WRITE_BYTES);
     }
 
-    /// Leaves a topic out of the schedule, because some of its entries cannot be read.
+    /// Removes a topic from the delayed-entry schedule, because some of its entries are unreadable.
     pub(super) fn unschedule(&mut self, topic: TopicId) {
         self.scheduled.remove(topic);
     }
 
-    /// Copies an entry, which has `before` bytes before it in its ledger and was stored by `stored_ms`.
+    /// Copies an entry into the table. `before` is the total size of the earlier entries in its
+    /// ledger, and `stored_ms` is an upper bound on its storage time.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Returns any disk error.
     pub async fn copy(
         &mut self,
         entry: &StoredEntry<'_>,
@@ -180,7 +188,8 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         Ok(())
     }
 
-    /// Adds an entry as removed. `piece` has its sizes and times, as if it were a piece of its own.
+    /// Adds an entry as purged. `piece` holds the entry's sizes and times, as if it had an index
+    /// row of its own.
     pub(super) async fn remove(
         &mut self,
         entry: &StoredEntry<'_>,
@@ -188,7 +197,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
     ) -> Result<(), WalError> {
         if !self.continues(entry) {
             self.end_piece().await?;
-            // So every piece has a place in a file.
+            // Write a placeholder record, so that every index row has a location in a file.
             let first = StoredEntry {
                 data: REMOVED,
                 ..*entry
@@ -204,7 +213,8 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         Ok(())
     }
 
-    /// Whether the open piece can take the position of an entry.
+    /// Returns whether `entry` directly follows the current index row, and that row has capacity
+    /// for it.
     #[inline]
     fn continues(&self, entry: &StoredEntry<'_>) -> bool {
         self.piece.as_ref().is_some_and(|it| {
@@ -214,7 +224,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         })
     }
 
-    /// Counts an entry in the open piece, or in a new one.
+    /// Adds an entry's size to the current index row, starting a new row if there is none.
     #[inline]
     fn extend(
         &mut self,
@@ -240,15 +250,17 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         piece
     }
 
-    /// So many bytes of the piece that was kept last are not live.
+    /// Subtracts `bytes` from the live bytes of `file`, for obsolete entries in the row that was
+    /// last passed to `keep`.
     pub(super) fn discount(&mut self, file: FileId, bytes: u64) {
         self.sources.entry(file).and_modify(|it| it.live -= bytes);
     }
 
-    /// Adds a piece that stays where it is, in a file of `file_bytes`.
+    /// Adds an index row whose entries stay in their current file, which has a size of
+    /// `file_bytes`.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Returns any disk error.
     pub async fn keep(&mut self, row: Row, file_bytes: u64) -> Result<(), WalError> {
         self.end_piece().await?;
         self.add_row(row, file_bytes).await
@@ -275,7 +287,7 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         (row.file, row.offset, row.len) = (out.file, out.len() as u32, self.records.len() as u32);
         out.buffer.append(&mut self.records);
         out.write(self.disk, self.write_bytes).await?;
-        // Offsets have 32 bits.
+        // Close the file at 2 GiB at the latest, because index rows store 32-bit offsets.
         let full = slot.take_if(|out| out.len() >= self.output.file_bytes.min(1 << 31));
         self.add_row(row, 0).await?;
         self.end_file(full).await
@@ -307,10 +319,10 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         self.index_file.write(self.disk, WRITE_BYTES).await
     }
 
-    /// Ends and syncs the files. Returns the table, unless it has no row.
+    /// Completes and syncs the table's files. Returns the table, or `None` if it has no rows.
     ///
     /// # Errors
-    /// Those of the disk.
+    /// Returns any disk error.
     pub async fn finish(self, sorts: (u64, u64), level: u8) -> Result<Option<Table>, WalError> {
         match self.end_pieces(sorts, level).await? {
             Some(schedule) => schedule.finish().await.map(Some),
@@ -318,7 +330,8 @@ impl<'a, D: Disk> TableWriter<'a, D> {
         }
     }
 
-    /// Ends all of the table but its schedule. `None` if it has no row.
+    /// Completes the table's data files and main index, and returns the writer for its schedule.
+    /// Returns `None` if the table has no rows.
     pub(super) async fn end_pieces(
         mut self,
         sorts: (u64, u64),
@@ -349,7 +362,8 @@ impl<'a, D: Disk> TableWriter<'a, D> {
     }
 }
 
-/// The time by which an entry is found; 0 if it cannot be read. The entry's first bytes are enough.
+/// Returns the timestamp by which an entry is indexed, or 0 if it cannot be parsed. `data` needs to
+/// contain only the entry's metadata.
 pub(super) fn publish_time(data: &[u8]) -> u64 {
     let entry = Entry::parse(data).ok();
     entry.and_then(|entry| entry.timestamp()).unwrap_or(0)

@@ -89,7 +89,7 @@ fn a_life() {
         cursor: 0,
     };
     apply(&mut shard, record);
-    // Late records of what is gone are no damage.
+    // Late records for a deleted topic or cursor are ignored, and are not treated as damage.
     let record = Record::Acked {
         topic: 0,
         cursor: 0,

@@ -1,4 +1,5 @@
-//! What every [`StoredShard`] promises, for the tests of each layout.
+//! A conformance check for the contract of [`StoredShard`], used by the tests of each
+//! implementation.
 
 use super::{Blocks, StoredShard, recover};
 use crate::RecoverError;
@@ -6,10 +7,11 @@ use crate::repair::{Context, check};
 use crate::sorted::FileId;
 use crate::wal::WalError;
 
-/// The promises that a small, undamaged shard breaks, a sentence each.
+/// Checks a small, undamaged shard against the `StoredShard` contract, and returns a description of
+/// each violation.
 ///
 /// # Errors
-/// If it cannot be read.
+/// Fails if the shard cannot be read.
 pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, RecoverError> {
     let ((state, last), inventory) = (recover(stored).await?, stored.inventory());
     let (spans, listed) = (&inventory.spans, stored.table_files().await?);
@@ -66,7 +68,8 @@ pub async fn violations(stored: &impl StoredShard) -> Result<Vec<String>, Recove
     Ok(broken)
 }
 
-/// Whether ranges within a file, across its end and after it agree with its size and with each other.
+/// Returns whether reads within a file, across its end and past its end are consistent with its
+/// size and with each other.
 async fn reads_right(stored: &impl StoredShard, file: FileId) -> Result<bool, WalError> {
     let size = stored.size(file).await?.unwrap_or(0) as usize;
     let whole = stored.read(file, 0, size + 1).await?.bytes;

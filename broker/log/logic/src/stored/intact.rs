@@ -1,4 +1,4 @@
-//! Reads a stored shard for a copy, to which any damage is an error.
+//! Strict readers of a stored shard, used for copying it. They treat any damage as an error.
 
 use bytes::Bytes;
 
@@ -18,19 +18,20 @@ fn corrupt(name: String, offset: u64, seq: u64, what: &str) -> WalError {
     }
 }
 
-/// The state as of the shard's last block, with all topics loaded and no catalog, and the number of that block.
+/// Recovers a shard's state with all topics loaded and no catalogs, and returns it with the number
+/// of the last block.
 ///
 /// # Errors
-/// If anything that a start would replay is damaged, is missing or cannot be read.
+/// Fails if any data that a broker start would replay is damaged, missing or unreadable.
 pub async fn recover(stored: &impl StoredShard) -> Result<(ShardState, u64), RecoverError> {
     let (state, last, _) = recover_counting(stored).await?;
     Ok((state, last))
 }
 
-/// [`recover`], and the number of topics that were in catalogs.
+/// Like [`recover`], but also returns the number of topics that were stored in catalogs.
 ///
 /// # Errors
-/// As that.
+/// Same as `recover`.
 pub async fn recover_counting(
     stored: &impl StoredShard,
 ) -> Result<(ShardState, u64, usize), RecoverError> {
@@ -54,33 +55,34 @@ pub async fn recover_counting(
     Ok((state, last, count))
 }
 
-/// The blocks of a shard by their numbers. Reading them in ascending order is cheapest.
+/// Reads the verified blocks of a stored shard by block number. Reading in ascending order is
+/// cheapest.
 pub struct Blocks<'a, S> {
     stored: &'a S,
-    /// The scan of the segment that was read last.
+    /// The scan of the most recently read segment.
     scan: Option<Scan<'a, S>>,
 }
 
 impl<'a, S: StoredShard> Blocks<'a, S> {
-    /// A reader that has read nothing yet.
+    /// Creates a block reader for `stored`.
     pub fn new(stored: &'a S) -> Self {
         Self { stored, scan: None }
     }
 
-    /// A verified block.
+    /// Reads and verifies block `seq`.
     ///
     /// # Errors
-    /// `Corrupt` if it is damaged, or if no segment has it; those of the reads.
+    /// Returns `Corrupt` if the block is damaged or no segment contains it, or any read error.
     pub async fn get(&mut self, seq: u64) -> Result<Block, WalError> {
         let block = self.first_from(seq).await?.filter(|it| it.seq() == seq);
         let name = &self.stored.inventory().name;
         block.ok_or_else(|| corrupt(name.clone(), 0, seq, "no segment has the block"))
     }
 
-    /// The first block whose number is at least `seq`; `None` at the end of the log.
+    /// Reads the first block whose number is at least `seq`. Returns `None` at the end of the log.
     ///
     /// # Errors
-    /// `Corrupt` if it is damaged; those of the reads.
+    /// Returns `Corrupt` if that block is damaged, or any read error.
     pub async fn first_from(&mut self, seq: u64) -> Result<Option<Block>, WalError> {
         let (stored, spans) = (self.stored, &self.stored.inventory().spans);
         for span in spans
@@ -102,7 +104,7 @@ impl<'a, S: StoredShard> Blocks<'a, S> {
     }
 }
 
-/// The files of a stored shard as a [`Disk`] that takes no writes.
+/// Adapts a stored shard into a read-only [`Disk`] that reports any damage as an error.
 pub struct Intact<'a, S>(pub &'a S);
 
 impl<S: StoredShard> Disk for Intact<'_, S> {

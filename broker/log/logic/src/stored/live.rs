@@ -1,10 +1,11 @@
-//! One segment of a running shard, so that a broker finds in a damaged one what a repair would find.
+//! Exposes one segment of a running shard as a stored shard, so that a broker can salvage a damaged
+//! segment in the same way as a repair.
 
 use super::{Inventory, Salvaged, Scan, Span, StoredShard};
 use crate::sorted::{Disk, FileId};
 use crate::wal::{Checkpoint, WalError};
 
-/// A segment on a disk that gives damaged bytes as they are.
+/// One segment of a running shard, read through a `Disk` that returns damaged bytes unchanged.
 pub struct LiveSegment<'a, D> {
     disk: &'a D,
     span: Span,
@@ -12,7 +13,8 @@ pub struct LiveSegment<'a, D> {
 }
 
 impl<'a, D: Disk> LiveSegment<'a, D> {
-    /// The segment `span` of the disk's shard. A packed one learns its nonce from the `others` if it has to.
+    /// Wraps the segment `span` of the disk's shard. For a packed (unpadded) segment, the nonce is
+    /// taken from the `others` if necessary.
     pub fn new(disk: &'a D, span: Span, others: impl IntoIterator<Item = Span>) -> Self {
         let inventory = Inventory {
             shard: disk.shard(),
@@ -27,7 +29,7 @@ impl<'a, D: Disk> LiveSegment<'a, D> {
         }
     }
 
-    /// Its blocks from number `from` on.
+    /// Returns a scan of the segment's blocks, starting at block number `from`.
     pub fn scan(&self, from: u64) -> Scan<'_, Self> {
         Scan::new(self, self.span, from)
     }

@@ -1,8 +1,9 @@
-//! A shard as it is stored, for the commands that check, repair or copy it.
+//! Read-only access to a stored shard, for the commands that check, repair or copy it.
 //!
-//! A data directory, a restore point and a cluster keep the same blocks and tables in different ways. Each implements
-//! [`StoredShard`], which gives whatever bytes are left. [`Scan`] finds the records in them whatever is damaged, while
-//! [`recover`], [`Blocks`] and [`Intact`] fail at the first damage.
+//! A data directory, a restore point and a cluster store the same blocks and tables in different
+//! layouts. Each implements [`StoredShard`], which returns whatever bytes survive. [`Scan`] finds
+//! the records in those bytes despite damage, whereas [`recover`], [`Blocks`] and [`Intact`] fail
+//! at the first damage.
 
 pub mod contract;
 mod intact;
@@ -23,63 +24,68 @@ pub use self::scan::{Scan, Scanned, header_in};
 use crate::sorted::{FileId, Tables};
 use crate::wal::{Checkpoint, TornTail, WalError};
 
-/// The checkpoint, the segments and the table files of a shard, as of one block.
+/// Read-only access to the checkpoint, segments and table files of a shard, as of one block.
 ///
-/// An error means that nothing is known, as after a failed request. What is known to be lost is never an error, and may
-/// be given up. So an implementation keeps its files from deletion while it lives, or fails once it cannot.
+/// An error means that the data's state is unknown, as after a failed request. Data that is known
+/// to be lost is never reported as an error, and a repair may discard it. An implementation must
+/// therefore protect its files from deletion while it exists, or fail once it no longer can.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait StoredShard {
-    /// What was found when the shard was opened.
+    /// Returns the list of segments and the damage found when the shard was opened.
     fn inventory(&self) -> &Inventory;
 
-    /// The name of a file, for people.
+    /// Returns a human-readable name for a file.
     fn name(&self, file: FileId) -> String;
 
-    /// The newest checkpoint that is intact and can be decoded.
+    /// Returns the newest checkpoint that is intact and can be decoded.
     async fn checkpoint(&self) -> Result<Option<Checkpoint>, WalError>;
 
-    /// The indexes, data files and catalogs that exist, whether a table names them or not, in the order of their ids.
+    /// Lists all existing index files, data files and catalogs by ascending id, whether or not a
+    /// table references them.
     async fn table_files(&self) -> Result<Vec<FileId>, WalError>;
 
     /// The size of a file in bytes; `None` if it is missing.
     async fn size(&self, file: FileId) -> Result<Option<u64>, WalError>;
 
-    /// Reads `len` bytes at `offset`; fewer only at the end of the file. A missing file is empty and damaged.
+    /// Reads `len` bytes at `offset`, or fewer at the end of the file. A missing file reads as
+    /// empty and damaged.
     async fn read(&self, file: FileId, offset: u64, len: usize) -> Result<Salvaged, WalError>;
 
-    /// What is wrong with the objects that hold a file, a sentence each. A broker cannot read such a file, even if all
-    /// its records are intact.
+    /// Returns a description of each problem with the bucket objects that store a file. A broker
+    /// cannot read such a file, even if all its records are intact.
     async fn verify(&self, _file: FileId) -> Result<Vec<String>, WalError> {
         Ok(Vec::new())
     }
 
-    /// Gives the tables that a replay has found to a layout that has no other record of their files' sizes.
+    /// Passes the tables found by a replay to an implementation that has no other record of their
+    /// file sizes.
     fn learn_sizes(&self, _tables: &Tables) {
-        // A directory and a restore point know them.
+        // Nothing to do by default: a data directory and a restore point already know their file
+        // sizes.
     }
 }
 
-/// What is left of a range of a file.
+/// The bytes read from a possibly damaged range of a file.
 #[derive(Clone, Debug, Default)]
 pub struct Salvaged {
-    /// Where there is damage, they are zeros or unverified.
+    /// The bytes read. Damaged parts are zeros or unverified data.
     pub bytes: Bytes,
-    /// What the disk or the bucket has lost of the range, if anything.
+    /// A description of any part of the range that the disk or the bucket has lost.
     pub damage: Option<String>,
 }
 
-/// What a shard's log consists of.
+/// The segments that make up a stored shard's log, and the damage found when opening it.
 #[derive(Clone, Debug, Default)]
 pub struct Inventory {
     /// The shard's number.
     pub shard: u32,
-    /// Its name or its place, for people.
+    /// A human-readable name or location of the shard.
     pub name: String,
-    /// The segments that have blocks, in order.
+    /// The non-empty segments, in order.
     pub spans: Vec<Span>,
     /// Dropped segments that still exist. They are only searched for copies of lost entries.
     pub retired: Vec<Span>,
-    /// The highest epoch that the files name; 0 if no log is left.
+    /// The highest epoch that any of the files mentions, or 0 if no log is left.
     pub epoch: u64,
     /// The highest block number that is known to have been written.
     pub proven: u64,
@@ -89,9 +95,9 @@ pub struct Inventory {
     pub end_lost: bool,
     /// Ids of the segments that a repair replaces even if their blocks are intact.
     pub bad_segments: Vec<u64>,
-    /// What is wrong with files as a whole, a sentence each.
+    /// Descriptions of problems that affect whole files, one sentence each.
     pub damage: Vec<String>,
-    /// The unfinished write that the next start cuts off.
+    /// The incomplete write at the end of the log, which the next start truncates.
     pub torn: Option<TornTail>,
 }
 
@@ -100,38 +106,40 @@ pub struct Inventory {
 pub enum Framing {
     /// After a header of one page, each block takes whole pages. The file may have stale blocks of an earlier use.
     Padded {
-        /// The epoch of its own blocks.
+        /// The epoch of the blocks that belong to this segment.
         epoch: u64,
-        /// Their nonce.
+        /// The nonce of the blocks that belong to this segment.
         nonce: u64,
-        /// A broker reads it only through tables, so it must have no unsorted entries.
+        /// Whether the segment is offloaded. A broker then reads it only through tables, so it must
+        /// have no unsorted entries.
         is_offloaded: bool,
     },
     /// The blocks follow each other from byte 0, without padding.
     Packed,
 }
 
-/// A segment, and the blocks that it is searched for.
+/// A log segment and the range of blocks expected in it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Span {
     /// The id of the segment.
     pub id: u64,
-    /// The number of its first block.
+    /// The number of the segment's first block.
     pub first_seq: u64,
-    /// No block above this number belongs to it.
+    /// Upper bound on the numbers of the segment's blocks.
     pub last_seq: u64,
-    /// The size of its file.
+    /// Size of the segment file, in bytes.
     pub bytes: u64,
-    /// Whether all blocks up to `last_seq` must be there.
+    /// Whether all blocks up to `last_seq` must be present.
     pub complete: bool,
-    /// Bytes of payload that count of block `last_seq`, if it was cut as a torn end.
+    /// The number of valid payload bytes in block `last_seq`, if that block was truncated as a torn
+    /// tail.
     pub cut: Option<u32>,
-    /// How its blocks are laid out.
+    /// The layout of the segment's blocks.
     pub framing: Framing,
 }
 
 impl Span {
-    /// A segment of a cluster, whose id is the number of its first block.
+    /// Creates the span of a cluster's unpadded segment, whose id is the number of its first block.
     pub fn packed(first_seq: u64, last_seq: u64, bytes: u64) -> Self {
         Self {
             id: first_seq,
@@ -144,12 +152,12 @@ impl Span {
         }
     }
 
-    /// Its file.
+    /// Returns the id of the segment's file.
     pub fn file(&self) -> FileId {
         FileId::segment(self.id)
     }
 
-    /// The numbers that its blocks can have.
+    /// Returns the range of block numbers that the segment may contain.
     pub fn seqs(&self) -> RangeInclusive<u64> {
         self.first_seq..=self.last_seq
     }

@@ -1,21 +1,23 @@
-//! Finds the next block of a packed segment after a header was lost.
+//! Finds the next block in a packed (unpadded) segment after a block header was lost.
 //!
-//! A block may begin at any byte, and a message may look like one. The nonce tells them apart, since no client learns
-//! it. A packed segment has no header that states it, so it is taken from the blocks around the damage.
+//! A block may begin at any byte, and a message may look like a block. The nonce distinguishes
+//! them, because it is never revealed to clients. A packed segment has no header that holds the
+//! nonce, so it is taken from the blocks around the damage.
 
 use super::{Span, StoredShard, header_in};
 use crate::block::{BlockHeader, HEADER_LEN};
 use crate::wal::WalError;
 
-/// Bytes that are searched at a time.
+/// Number of bytes searched at a time.
 const WINDOW_BYTES: usize = 256 << 10;
 
-/// Bytes of a block without its padding.
+/// Returns the size of a block without padding, in bytes.
 pub(super) fn len(header: &BlockHeader) -> usize {
     HEADER_LEN + header.payload_len as usize
 }
 
-/// The header of block `seq` if it is at `offset`, and whether a byte of it had to be corrected.
+/// Returns the header of block `seq` if it is at `offset`, and whether one of its bytes had to be
+/// corrected.
 pub(super) async fn header_at(
     stored: &impl StoredShard,
     span: &Span,
@@ -25,7 +27,7 @@ pub(super) async fn header_at(
     Ok(found.filter(|(it, _)| (it.shard, it.seq) == (stored.inventory().shard, seq)))
 }
 
-/// The epochs and nonces with which the segments before and after this one begin.
+/// Returns the epoch and nonce of the first block in each of the segments before and after `span`.
 pub(super) async fn neighbours(
     stored: &impl StoredShard,
     span: &Span,
@@ -42,8 +44,9 @@ pub(super) async fn neighbours(
     Ok(nonces)
 }
 
-/// The first header after that of block `seq`, which should be at `offset`. One of an epoch whose nonce is not among
-/// the `known` counts only if the blocks from it on fill the rest of the segment exactly.
+/// Searches for the first block header after that of block `seq`, which should be at `offset`. A
+/// header whose epoch and nonce are not `known` is accepted only if the blocks from there on fill
+/// the rest of the segment exactly.
 pub(super) async fn search(
     stored: &impl StoredShard,
     span: &Span,

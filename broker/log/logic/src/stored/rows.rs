@@ -1,4 +1,4 @@
-//! The rows of tables, as the offline tools read them.
+//! Helpers for the offline tools to read the index rows of tables.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -9,17 +9,17 @@ use crate::sorted::{Disk, Row, Rows, StoredEntry, Table, entries_of};
 use crate::wal::WalError;
 use crate::{Ledgers, Position, TopicId};
 
-/// The rows of several tables, in the order of topic and position.
+/// Merges the index rows of several tables in topic and position order.
 pub struct MergedRows {
-    /// Each with the row that was read last.
+    /// The row iterator of each table, with its most recently read row.
     inputs: Vec<(Rows, Row)>,
     heads: BinaryHeap<Reverse<(TopicId, Position, usize)>>,
-    /// The inputs whose next row has to be read.
+    /// The indexes of the inputs whose next row must be read.
     due: Vec<usize>,
 }
 
 impl MergedRows {
-    /// Begins before the first row.
+    /// Creates an iterator positioned before the first row of `tables`.
     pub fn new(tables: &[Arc<Table>]) -> Self {
         let inputs = tables.iter().map(|it| (Rows::new(it), Row::default()));
         Self {
@@ -29,7 +29,7 @@ impl MergedRows {
         }
     }
 
-    /// The next row. After an error the next call continues behind the page that has caused it.
+    /// Returns the next row. After an error, the next call continues after the page that caused it.
     pub async fn next(&mut self, disk: &impl Disk) -> Result<Option<Row>, WalError> {
         while let Some(&index) = self.due.last() {
             if let Some((rows, head)) = self.inputs.get_mut(index)
@@ -46,19 +46,21 @@ impl MergedRows {
     }
 }
 
-/// The numbers of a row's entries.
+/// Returns the range of entry ids that a row covers.
 pub fn numbers(row: &Row) -> Range<i64> {
     row.start().entry..row.end().entry
 }
 
-/// The numbers of those entries of a row that its topic reads from tables.
+/// Returns the entry ids in `row` that its topic still reads from tables, meaning those that are
+/// sorted and not trimmed.
 pub fn sorted_part(row: &Row, ledgers: &Ledgers) -> Range<i64> {
     ledgers.ledger(row.ledger).map_or(0..0, |ledger| {
         row.start().entry.max(ledger.trimmed.entries)..row.end().entry.min(ledger.sorted.entries)
     })
 }
 
-/// The entries of a piece, if a broker finds all of them in the bytes of its range.
+/// Returns the entries of `row` if all of them are intact in `bytes`, the contents of its byte
+/// range.
 pub fn whole_piece<'a>(row: &Row, bytes: &'a [u8]) -> Option<Vec<StoredEntry<'a>>> {
     let entries: Vec<_> = entries_of(row, bytes).collect();
     let found = entries.iter().map(|entry| entry.at.entry);

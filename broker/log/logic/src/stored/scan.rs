@@ -1,4 +1,4 @@
-//! Reads every block of a segment that can be read, whatever is damaged around it.
+//! Reads every readable block of a segment, regardless of any damage around it.
 
 use std::ops::RangeInclusive;
 
@@ -7,30 +7,32 @@ use crate::block::salvage::{Condition, Piece, corrected_header, pieces};
 use crate::block::{BLOCK_LEN_MAX, Block, BlockHeader, HEADER_LEN, PAGE, salt_of};
 use crate::wal::WalError;
 
-/// A block, or consecutive blocks whose headers are lost.
+/// One result of a segment scan: a block, or a run of consecutive blocks whose headers are lost.
 #[derive(Debug)]
 pub struct Scanned {
-    /// The numbers of the blocks. The pieces are those of the last one.
+    /// The numbers of the blocks. `pieces` holds the records of the last one.
     pub seqs: RangeInclusive<u64>,
-    /// Where in the file they begin.
+    /// The file offset at which the first of the blocks begins.
     pub offset: u64,
-    /// Where the next block begins.
+    /// The file offset at which the next block begins.
     pub end: u64,
     /// The records that were found.
     pub pieces: Vec<Piece>,
-    /// Start value of the checksums of the pieces.
+    /// The checksum seed of the records in `pieces`.
     pub salt: u32,
-    /// The number of records that the header states; 0 without a header.
+    /// The number of records according to the block header, or 0 if the header is lost.
     pub records: u32,
-    /// The verified block, or what is wrong.
+    /// The verified block, or a description of its damage.
     pub block: Result<Block, String>,
-    /// Whether records may be missing that no piece stands for.
+    /// Whether records may be missing that are not represented in `pieces`.
     pub has_gap: bool,
-    /// Whether one wrong byte explains the damage. An unfinished write leaves whole sectors wrong.
+    /// Whether a single wrong byte explains the damage. This rules out a torn write, which leaves
+    /// whole sectors wrong.
     pub one_byte: bool,
 }
 
-/// The block header that `raw` begins with, and whether a byte of it had to be corrected.
+/// Decodes the block header at the start of `raw`, and returns it with whether one byte had to be
+/// corrected.
 pub fn header_in(raw: &[u8]) -> Option<(BlockHeader, bool)> {
     match BlockHeader::decode(raw) {
         Ok(header) => Some((header, false)),
@@ -42,16 +44,16 @@ pub fn header_in(raw: &[u8]) -> Option<(BlockHeader, bool)> {
 /// The offset of a header, the header, and whether it was corrected.
 type FoundHeader = Option<(u64, BlockHeader, bool)>;
 
-/// The blocks of one segment, in order.
+/// A damage-tolerant scan over the blocks of one segment, in order.
 pub struct Scan<'a, S> {
     stored: &'a S,
     span: Span,
     /// Blocks below this number are skipped.
     from: u64,
-    /// The next block, and where it should begin.
+    /// The number of the next block, and (`offset`) the file offset at which it should begin.
     seq: u64,
     offset: u64,
-    /// The epochs that its blocks may have, each with its nonce.
+    /// The (epoch, nonce) pairs that the segment's blocks may have.
     nonces: Vec<(u64, u64)>,
 }
 
@@ -72,7 +74,8 @@ impl<'a, S: StoredShard> Scan<'a, S> {
         }
     }
 
-    /// Skips the blocks below `seq`. False if the scan is past that block, or is of another segment.
+    /// Makes the scan skip the blocks below `seq`. Returns false if the scan has already passed
+    /// that block, or is of a different segment.
     pub(super) fn skip_to(&mut self, span: &Span, seq: u64) -> bool {
         self.from = seq;
         self.span.id == span.id && self.seq <= seq
@@ -117,7 +120,8 @@ impl<'a, S: StoredShard> Scan<'a, S> {
         Ok(None)
     }
 
-    /// The next header that can be the segment's, and its offset. Each block before it takes a page at least.
+    /// Finds the next header that can belong to this padded segment, and its offset. Each skipped
+    /// block must occupy at least one page.
     async fn find_padded(&self) -> Result<FoundHeader, WalError> {
         for (pages, at) in (0..).zip((self.offset..self.span.bytes).step_by(PAGE)) {
             let possible = self.seq + pages.min(1)..=self.seq + pages;
@@ -217,7 +221,8 @@ impl<'a, S: StoredShard> Scan<'a, S> {
         })
     }
 
-    /// Searches the area of lost blocks for records of the last one. Its salt follows from its number from format 3 on.
+    /// Searches the area of blocks with lost headers for the records of the last block. From format
+    /// 3 on, its checksum salt can be derived from its number.
     async fn without_header(
         &self,
         seqs: RangeInclusive<u64>,

@@ -1,4 +1,4 @@
-//! A shard of packed segments in memory.
+//! Tests scanning of packed (unpadded) segments, using an in-memory shard.
 
 use proptest::prelude::*;
 
@@ -7,7 +7,7 @@ use crate::block::salvage::Condition;
 use crate::block::{BlockBuilder, BufferPool, HEADER_LEN, PAGE};
 use crate::sorted::complete;
 
-/// One segment.
+/// An in-memory shard with a single packed segment.
 struct Packed(Inventory, Vec<u8>);
 
 impl StoredShard for Packed {
@@ -53,12 +53,12 @@ fn block(nonce: u64, seq: u64, body: &[u8]) -> Vec<u8> {
     block.bytes()[..packed::len(block.header())].to_vec()
 }
 
-/// A message that looks like the block after its own.
+/// Builds a message whose bytes imitate the block after block `seq`.
 fn message(seq: u64) -> Vec<u8> {
     [block(5, seq + 1, b"a look-alike"), vec![b'.'; 3]].concat()
 }
 
-/// Six blocks of equal length, and that length.
+/// Returns a shard with six blocks of equal length, and that length.
 fn sample() -> (Packed, usize) {
     let raw: Vec<_> = (1..=6)
         .flat_map(|seq| block(77, seq, &message(seq)))
@@ -72,7 +72,7 @@ fn sample() -> (Packed, usize) {
     (Packed(inventory, raw), len)
 }
 
-/// The blocks whose message is found.
+/// Scans the shard, and returns the numbers of the blocks whose message is recovered.
 fn salvaged(stored: &Packed) -> Vec<u64> {
     let (mut scan, mut found) = (Scan::new(stored, stored.0.spans[0], 0), Vec::new());
     while let Some(block) = complete(scan.next()).unwrap() {

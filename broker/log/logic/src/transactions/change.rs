@@ -6,44 +6,48 @@ use super::{Decision, Reservation, TxnId};
 use crate::fields::{Reader, put_i64, put_position, put_text, put_u32, put_u64, put_words};
 use crate::{CursorId, Malformed, Position};
 
-/// One change of [`Transactions`](super::Transactions). Times are milliseconds since 1970.
+/// One change to a topic's [`Transactions`](super::Transactions) state. Times are in milliseconds
+/// since the Unix epoch.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[allow(missing_docs)] // Each variant says what it is.
 pub enum Change {
-    /// The topic takes entries and acknowledgments of a transaction from here on.
+    /// The topic has joined a transaction, and accepts its entries and acknowledgments from now on.
     Joined {
         txn: TxnId,
         role: String,
         deadline_ms: u64,
     },
-    /// The entries from `first` to number `last` of its ledger belong to it. This precedes them in the log, so that no
-    /// crash leaves one without it.
+    /// The entries from `first` to entry id `last` of the same ledger belong to the transaction.
+    /// This record precedes them in the log, so that no crash leaves a transactional entry
+    /// unmarked.
     Sent {
         txn: TxnId,
         first: Position,
         last: i64,
     },
-    /// The last such entry could not be stored, and the next entry takes its position.
+    /// The transaction's last announced entry could not be stored, and the next entry takes its
+    /// position.
     Unsent { txn: TxnId },
-    /// It has acknowledged an entry, or a part of one.
+    /// The transaction has acknowledged an entry or part of a batch, pending its commit.
     Reserved {
         txn: TxnId,
         cursor: CursorId,
         at: Position,
         reservation: Reservation,
     },
-    /// It has acknowledged cumulatively.
+    /// The transaction has acknowledged cumulatively, pending its commit.
     ReservedThrough {
         txn: TxnId,
         cursor: CursorId,
         at: Position,
         ack_set: Vec<i64>,
     },
-    /// It has ended on this topic. The acknowledgments of a commit precede this as ordinary ones.
+    /// The transaction has ended on this topic. On commit, its acknowledgments precede this record
+    /// as ordinary acknowledgments.
     Ended { txn: TxnId, decision: Decision },
-    /// In a checkpoint: entries of aborted transactions.
+    /// Used in checkpoints: a range of entries of aborted transactions.
     AbortedEntries { first: Position, last: i64 },
-    /// In a checkpoint: one of the last transactions that their clients have ended.
+    /// Used in checkpoints: a recent transaction that its client has committed or aborted.
     EndedByClient { txn: TxnId },
 
     /// The coordinator has opened a transaction.
@@ -53,20 +57,21 @@ pub enum Change {
         opened_ms: u64,
         deadline_ms: u64,
     },
-    /// A topic is to be told its outcome.
+    /// A topic was added to the transaction, and must be notified of the outcome.
     Added { txn: TxnId, topic: String },
-    /// The commit point.
+    /// The coordinator has decided the transaction's outcome. This is the commit point.
     Decided { txn: TxnId, decision: Decision },
-    /// All its topics have stored the outcome.
+    /// All topics of the transaction have stored its outcome.
     Done { txn: TxnId },
-    /// In a checkpoint: the numbers of committed transactions.
+    /// Used in checkpoints: a range of committed transaction numbers.
     CommittedNumbers { first: u64, last: u64 },
-    /// In a checkpoint: outcomes up to `forgotten` are not known any more, and `last` is the highest number given.
+    /// Used in checkpoints: outcomes up to number `forgotten` are no longer known, and `last` is
+    /// the highest transaction number assigned.
     Numbers { forgotten: u64, last: u64 },
 }
 
-/// Kinds that only checkpoints from version 7 on have: a bitmap in place of all [`Change::AbortedEntries`], and a block in
-/// place of many [`Change::CommittedNumbers`].
+/// Change kinds that exist only in checkpoints from version 7 on: a bitmap that replaces all
+/// [`Change::AbortedEntries`], and a block that replaces many [`Change::CommittedNumbers`].
 pub(super) const ABORTED_SET: u8 = 15;
 pub(super) const COMMITTED_BLOCK: u8 = 16;
 
@@ -103,7 +108,7 @@ fn decision(r: &mut Reader<'_>) -> Result<Decision, Malformed> {
 }
 
 impl Change {
-    /// Appends its bytes.
+    /// Appends the encoded change to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Joined {
@@ -162,10 +167,10 @@ impl Change {
         }
     }
 
-    /// Reads a change that fills `bytes` exactly.
+    /// Decodes a change that fills `bytes` exactly.
     ///
     /// # Errors
-    /// [`Malformed`] if they are none.
+    /// Returns [`Malformed`] if the bytes are not a valid transaction change.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
         let mut r = Reader::new(bytes);
         let change = Self::decode_kind(r.u8()?, &mut r)?;

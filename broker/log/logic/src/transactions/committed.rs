@@ -1,28 +1,30 @@
-//! The numbers of committed transactions, as ranges in the order of their last commits.
+//! The numbers of committed transactions, stored as ranges in the order of their most recent
+//! commits.
 //!
-//! That is not the order of the numbers: a transaction that was open for long has a low one, and its client may ask
-//! for its outcome right after the commit. But it is close to it, so a range takes about two bytes as differences, and
-//! few blocks can have a given number.
+//! This is not numeric order, because a long-running transaction has a low number and its client
+//! may ask for the outcome right after the commit. It is close to numeric order, though, so a
+//! delta-encoded range takes about two bytes, and few blocks can contain a given number.
 
 use std::collections::VecDeque;
 
 use crate::Malformed;
 use crate::fields::{Reader, put_blob, put_varint, take_varint};
 
-/// Ranges in a block. A change rewrites one block.
+/// Maximum number of ranges per block. An update rewrites one block.
 const BLOCK_RANGES: usize = 128;
 
-/// The first and the last number.
+/// An inclusive range of transaction numbers.
 type Range = (u64, u64);
 
 #[derive(Clone, Debug, Default)]
 struct Block {
-    /// Two varints for each range: its distance from the one before in zigzag form, and its length less one.
+    /// Two varints per range: its zigzag-encoded distance from the previous range, and its length
+    /// minus one.
     bytes: Vec<u8>,
     ranges: usize,
-    /// The last number of the newest range.
+    /// The last transaction number of the block's newest range.
     newest: u64,
-    /// The lowest and the highest number.
+    /// The lowest and highest transaction number in the block.
     span: Option<Range>,
 }
 
@@ -59,16 +61,16 @@ impl Block {
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Committed {
-    /// Oldest first. None is empty.
+    /// The non-empty blocks of encoded ranges, oldest first.
     blocks: VecDeque<Block>,
     ranges: usize,
-    /// The capacity of all blocks.
+    /// Total capacity of the blocks' buffers, in bytes.
     bytes: usize,
-    /// No range goes beyond this number.
+    /// Upper bound on the transaction numbers in all ranges.
     highest: u64,
 }
 
-/// A checkpoint keeps the order, but not the blocks.
+/// Compares the ranges in order and ignores block boundaries, which a checkpoint does not preserve.
 impl PartialEq for Committed {
     fn eq(&self, other: &Self) -> bool {
         self.iter().eq(other.iter())
@@ -98,7 +100,8 @@ impl Committed {
         blocks.find_map(|(index, block)| Some((index, block.find(number)?)))
     }
 
-    /// Adds a number as the newest, joined with the ranges that it touches.
+    /// Adds a committed transaction number. It is merged with any adjacent ranges, and the result
+    /// becomes the newest range.
     pub(super) fn add(&mut self, number: u64) {
         let mut joined = (number, number);
         for neighbour in [number.saturating_sub(1), number.saturating_add(1)] {
@@ -110,7 +113,7 @@ impl Committed {
         self.push(joined);
     }
 
-    /// Adds a range that touches no other as the newest.
+    /// Appends `range` as the newest range. It must not be adjacent to any other.
     pub(super) fn push(&mut self, range: Range) {
         let open = self.blocks.pop_back_if(|it| it.ranges < BLOCK_RANGES);
         let mut block = open.unwrap_or_default();
@@ -148,12 +151,12 @@ impl Committed {
         }
     }
 
-    /// Oldest first.
+    /// Iterates over the ranges of committed transaction numbers, oldest first.
     pub(super) fn iter(&self) -> impl Iterator<Item = Range> {
         self.blocks.iter().flat_map(Block::iter)
     }
 
-    /// Appends each block after the byte `kind`.
+    /// Encodes each block into `out`, prefixed with the byte `kind`.
     pub(super) fn encode(&self, kind: u8, out: &mut Vec<u8>) {
         for block in &self.blocks {
             out.push(kind);

@@ -1,30 +1,33 @@
-//! A coordinator: its transactions that are not done, and which of the others were committed.
+//! The state of a transaction coordinator: its unfinished transactions, and which of the finished
+//! ones were committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::committed::Committed;
 use super::{Change, Decision, TxnId};
 
-/// Ranges of committed transactions that a coordinator remembers. Each abort ends one. The one that has not grown for the
-/// longest time is forgotten.
+/// Maximum number of ranges of committed transaction numbers that a coordinator remembers. Each
+/// aborted transaction ends a range. The least recently extended range is evicted first.
 pub const OUTCOMES_MAX: usize = 65_536;
 
 /// A transaction that is open, or whose topics have not all stored its outcome.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Coordinated {
-    /// The role that has opened it; empty without authentication.
+    /// The role that opened the transaction, or an empty string without authentication.
     pub role: String,
-    /// Milliseconds since 1970.
+    /// The time at which the transaction was opened, in milliseconds since the Unix epoch.
     pub opened_ms: u64,
-    /// When it is aborted, milliseconds since 1970.
+    /// The time at which the transaction times out and is aborted, in milliseconds since the Unix
+    /// epoch.
     pub deadline_ms: u64,
-    /// The full names of its topics.
+    /// The full names of the topics that take part in the transaction.
     pub topics: BTreeSet<String>,
-    /// `None` while it is open.
+    /// The transaction's outcome, or `None` while it is open.
     pub decision: Option<Decision>,
 }
 
-/// See the module.
+/// The state of a transaction coordinator: its unfinished transactions and the outcomes of finished
+/// ones.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Coordinator {
     active: BTreeMap<TxnId, Coordinated>,
@@ -34,28 +37,29 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// The transactions that are not done.
+    /// Returns the transactions that are open, or whose outcome is not yet stored by all their
+    /// topics.
     pub fn active(&self) -> &BTreeMap<TxnId, Coordinated> {
         &self.active
     }
 
-    /// The highest number given; 0 if this is no coordinator.
+    /// Returns the highest transaction number assigned, or 0 if this topic is not a coordinator.
     pub fn last(&self) -> u64 {
         self.last
     }
 
-    /// Outcomes up to this number may be forgotten.
+    /// Returns the transaction number up to which outcomes may no longer be known.
     pub fn forgotten(&self) -> u64 {
         self.forgotten
     }
 
-    /// The memory of the outcomes that it remembers.
+    /// Returns the memory in bytes used by the remembered transaction outcomes.
     pub fn outcome_bytes(&self) -> usize {
         self.committed.bytes()
     }
 
-    /// How a transaction has ended. `None` if it is open, was never given, or is forgotten. One that is done and was not
-    /// committed counts as cancelled.
+    /// Returns a transaction's outcome, or `None` if it is open, was never assigned, or is no
+    /// longer remembered. A finished transaction that was not committed is reported as cancelled.
     pub fn decision(&self, txn: TxnId) -> Option<Decision> {
         let number = txn.number();
         match self.active.get(&txn) {
@@ -122,7 +126,8 @@ impl Coordinator {
         }
     }
 
-    /// The changes that rebuild it; those of the outcomes only if `with_ranges`.
+    /// Returns the changes that rebuild the coordinator's state. The ranges of committed numbers
+    /// are included only if `with_ranges` is set.
     pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = Change> {
         let active = self.active.iter().flat_map(|(&txn, it)| {
             let (role, opened_ms, deadline_ms) = (it.role.clone(), it.opened_ms, it.deadline_ms);

@@ -1,8 +1,9 @@
-//! What the log keeps of transactions: a topic's part in them, and their coordinators.
+//! The transaction state stored in the log: each topic's participation in transactions, and the
+//! coordinators.
 //!
-//! A coordinator is the state of a system topic, so it is stored, checkpointed and moved as any topic is. All of this
-//! state changes only through [`Transactions::apply`], live and in recovery. A checkpoint is the list of changes that
-//! rebuilds it.
+//! A coordinator is the state of a system topic, so it is stored, checkpointed and moved like any
+//! other topic. All of this state changes only through [`Transactions::apply`], both at runtime and
+//! in recovery. A checkpoint stores the list of changes that rebuilds it.
 
 mod change;
 mod committed;
@@ -22,15 +23,17 @@ use crate::fields::Reader;
 use crate::pieces::Sink;
 use crate::{Malformed, PositionSet};
 
-/// Bits of an id that number the transactions of one coordinator.
+/// Number of low bits in a transaction id that hold its sequence number within the coordinator.
 const NUMBER_BITS: u32 = 56;
 
-/// A transaction: its coordinator, and its number there. Numbers begin at 1.
+/// A transaction id: the coordinator's id, and the transaction's sequence number there. Numbers
+/// start at 1.
 #[derive(Copy, Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct TxnId(NonZeroU64);
 
 impl TxnId {
-    /// The id with these most and least significant bits of the protocol. `None` if no coordinator gives such a one.
+    /// Creates an id from the protocol's most (`coordinator`) and least (`number`) significant
+    /// bits. Returns `None` if no coordinator could have assigned it.
     pub fn new(coordinator: u64, number: u64) -> Option<Self> {
         let fits =
             coordinator >> (64 - NUMBER_BITS) == 0 && number >> NUMBER_BITS == 0 && number > 0;
@@ -39,46 +42,49 @@ impl TxnId {
             .map(Self)
     }
 
-    /// The protocol's most significant bits.
+    /// Returns the coordinator's id, which is the protocol's `txnid_most_bits`.
     pub fn coordinator(self) -> u64 {
         self.0.get() >> NUMBER_BITS
     }
 
-    /// The protocol's least significant bits.
+    /// Returns the transaction's sequence number, which is the protocol's `txnid_least_bits`.
     pub fn number(self) -> u64 {
         self.0.get() & ((1 << NUMBER_BITS) - 1)
     }
 }
 
-/// As Pulsar writes it.
+/// Formats the id as `(most,least)`, like Pulsar.
 impl fmt::Display for TxnId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "({},{})", self.coordinator(), self.number())
     }
 }
 
-/// How a transaction has ended.
+/// The outcome of a transaction.
 #[derive(Copy, Clone, Debug, Eq, PartialEq)]
 pub enum Decision {
-    /// By its client.
+    /// The client committed the transaction.
     Committed,
-    /// By its client.
+    /// The client aborted the transaction.
     Aborted,
-    /// Aborted by its time-out or by an administrator. Its client may not know.
+    /// The transaction was aborted by its timeout or by an administrator, possibly without the
+    /// client's knowledge.
     Cancelled,
 }
 
-/// The transactions of one topic. Only a topic that has been in one has this.
+/// The transaction state of one topic. It exists only for topics that have taken part in a
+/// transaction.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Transactions {
     /// The topic's entries and acknowledgments in transactions.
     pub participant: Participant,
-    /// Empty unless the topic is that of a coordinator.
+    /// The coordinator state. Empty unless this is a transaction coordinator's system topic.
     pub coordinator: Coordinator,
 }
 
 impl Transactions {
-    /// Applies a change. One about a transaction that is not open changes nothing, so a repair may leave any out.
+    /// Applies a change. A change for a transaction that is not open is ignored, so a repair may
+    /// omit any change.
     pub fn apply(&mut self, change: &Change) {
         match change {
             Change::Joined { .. }
@@ -98,7 +104,8 @@ impl Transactions {
         }
     }
 
-    /// Appends the changes that rebuild it, and a zero.
+    /// Encodes the state for a checkpoint, as the list of changes that rebuilds it followed by a
+    /// zero byte.
     pub(crate) fn encode(this: Option<&Self>, version: u32, out: &mut impl Sink) {
         out.now().push(this.is_some().into());
         let Some(Self {

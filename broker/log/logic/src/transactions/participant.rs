@@ -1,6 +1,8 @@
-//! A topic's part in transactions: which entries are open or aborted, and which messages are reserved.
+//! A topic's participation in transactions: which entries belong to open or aborted transactions,
+//! and which messages have pending acknowledgments.
 //!
-//! An acknowledgment in a transaction *reserves* its messages. They stay in the backlog and are delivered to nobody.
+//! An acknowledgment in a transaction *reserves* its messages. They stay in the backlog and are not
+//! delivered to any consumer.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,25 +11,28 @@ use std::ops::RangeInclusive;
 use super::{Change, Decision, TxnId};
 use crate::{CursorId, Ledgers, Position, PositionSet};
 
-/// Transactions that a topic remembers as ended by their clients.
+/// Number of recent transactions that a topic remembers as ended by their clients.
 const ENDED_MAX: usize = 64;
 
-/// From this id on, cursors are those of non-durable subscriptions. Their reservations are never stored.
+/// Cursor ids from this value on belong to non-durable subscriptions, whose pending transactional
+/// acknowledgments are never stored.
 pub const FIRST_TRANSIENT: CursorId = 0xff00_0000;
 
-/// What one transaction has acknowledged of one entry.
+/// A pending acknowledgment (reservation) of one entry, or part of a batch, by one transaction.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Reservation {
-    /// The messages of a batch that it has *not* reserved (bit 1); empty: it has the whole entry.
+    /// A bitset of the batch indexes that the transaction has *not* acknowledged. Empty if it has
+    /// acknowledged the whole entry.
     pub ack_set: Vec<i64>,
-    /// Messages in the batch; 0 if that is unknown.
+    /// Number of messages in the batch, or 0 if unknown.
     pub batch_size: u32,
-    /// How often the entry had been redelivered.
+    /// The entry's redelivery count at the time of the acknowledgment.
     pub redeliveries: u32,
 }
 
 impl Reservation {
-    /// What a reservation with this set counts against a bound.
+    /// Returns how much a pending acknowledgment with `ack_set` counts against the limit: one per
+    /// word, and at least one.
     pub fn weight(ack_set: &[i64]) -> usize {
         ack_set.len().max(1)
     }
@@ -36,41 +41,45 @@ impl Reservation {
 /// A transaction that is open on the topic.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Joined {
-    /// The role that has opened it.
+    /// The role that opened the transaction.
     pub role: String,
-    /// When its coordinator aborts it, milliseconds since 1970.
+    /// The time at which the coordinator aborts the transaction, in milliseconds since the Unix
+    /// epoch.
     pub deadline_ms: u64,
-    /// Its entries in order: the first of each range, and the number of the last.
+    /// The transaction's entries as ordered ranges: first position and last entry id.
     entries: Vec<(Position, i64)>,
     reserved: BTreeSet<(CursorId, Position)>,
 }
 
 impl Joined {
-    /// Its first entry.
+    /// Returns the position of the transaction's first entry on this topic.
     pub fn first(&self) -> Option<Position> {
         self.entries.first().map(|(first, _)| *first)
     }
 }
 
-/// See the module.
+/// A topic's state as a transaction participant: open transactions, aborted entries and pending
+/// acknowledgments.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Participant {
     open: BTreeMap<TxnId, Joined>,
-    /// The first entry of each open transaction that has one.
+    /// The first entry of each open transaction that has published to this topic.
     firsts: BTreeSet<(Position, TxnId)>,
-    /// The ranges of entries that all of them have.
+    /// Total number of entry ranges of all open transactions.
     open_ranges: usize,
-    /// Aborted entries go with their ledgers.
+    /// The entries of aborted transactions. They are removed when their ledgers are trimmed.
     pub(super) aborted: PositionSet,
-    /// In the order of the transactions. Mostly there is one.
+    /// The pending individual acknowledgments by cursor and entry, sorted by transaction id.
+    /// Usually there is one per entry.
     reserved: BTreeMap<(CursorId, Position), Vec<(TxnId, Reservation)>>,
-    /// The sum of their weights.
+    /// The sum of the weights of all pending acknowledgments in `reserved`.
     reserved_weight: usize,
-    /// The cumulative acknowledgment that a cursor has in a transaction, with the ack set of its last entry.
+    /// Each cursor's pending cumulative acknowledgment: the transaction, the position, and the ack
+    /// set of that entry.
     through: BTreeMap<CursorId, (TxnId, Position, Vec<i64>)>,
-    /// Oldest first.
+    /// The transactions most recently ended by their clients, oldest first.
     ended_by_clients: VecDeque<TxnId>,
-    /// The bytes of the roles in `open`, and of the sets in `through`.
+    /// Total size in bytes of the role names in `open` and the ack sets in `through`.
     variable_bytes: usize,
 }
 
@@ -84,19 +93,20 @@ fn set_bytes((.., ack_set): (TxnId, Position, Vec<i64>)) -> usize {
 }
 
 impl Participant {
-    /// The memory of an open transaction, without its role.
+    /// Estimated memory of an open transaction in bytes, excluding its role name.
     pub const JOINED_BYTES: usize = 768;
-    /// The memory of a range of open entries.
+    /// Estimated memory of one entry range of an open transaction, in bytes.
     pub const RANGE_BYTES: usize = 40;
-    /// The memory of a reservation, without its set.
+    /// Estimated memory of a pending acknowledgment in bytes, excluding its ack set.
     pub const RESERVATION_BYTES: usize = 224;
 
-    /// About the bytes that it has on the heap.
+    /// Returns the approximate heap usage in bytes.
     pub fn bytes(&self) -> usize {
         self.open.len() * Self::JOINED_BYTES
             + self.open_ranges * Self::RANGE_BYTES
             + (self.reserved.len() + self.through.len()) * Self::RESERVATION_BYTES
-            // A further unit of weight is a word of a set, or a further holder of an entry.
+            // Each unit of weight beyond one per entry is an extra ack set word, or another
+            // transaction on the same entry.
             + self.reserved_weight.saturating_sub(self.reserved.len()) * Self::RESERVATION_BYTES / 2
             + self.ended_by_clients.len() * size_of::<TxnId>()
             + self.variable_bytes
@@ -108,7 +118,8 @@ impl Participant {
         &self.open
     }
 
-    /// The first entry of an open transaction, and that transaction. Consumers get nothing from there on.
+    /// Returns the earliest entry of any open transaction, and that transaction. No entry from
+    /// there on is delivered to consumers.
     #[inline]
     pub fn first_open(&self) -> Option<(Position, TxnId)> {
         self.firsts.first().copied()
@@ -129,7 +140,7 @@ impl Participant {
             .map(|(txn, _)| *txn)
     }
 
-    /// The range of aborted entries that has this one.
+    /// Returns the range of aborted entries that contains `at`.
     pub fn aborted(&self, at: Position) -> Option<RangeInclusive<Position>> {
         self.aborted.range_of(at)
     }
@@ -139,22 +150,22 @@ impl Participant {
         self.aborted.contains(at)
     }
 
-    /// Ranges of open entries.
+    /// Returns the number of entry ranges that belong to open transactions.
     pub fn open_ranges(&self) -> usize {
         self.open_ranges
     }
 
-    /// Ranges of open and of aborted entries.
+    /// Returns the number of entry ranges that belong to open or aborted transactions.
     pub fn ranges(&self) -> usize {
         self.open_ranges + self.aborted.range_count()
     }
 
-    /// The [weight](Reservation::weight) of all reservations.
+    /// Returns the total [weight](Reservation::weight) of all pending individual acknowledgments.
     pub fn reserved_weight(&self) -> usize {
         self.reserved_weight
     }
 
-    /// What transactions have reserved of an entry.
+    /// Iterates over the pending transactional acknowledgments of an entry on a cursor.
     pub fn reservations(
         &self,
         cursor: CursorId,
@@ -167,13 +178,14 @@ impl Participant {
             .map(|(txn, it)| (*txn, it))
     }
 
-    /// The entries of which transactions have reserved something on a cursor, in order.
+    /// Iterates in order over the entries that have pending transactional acknowledgments on
+    /// `cursor`.
     pub fn reserved_entries(&self, cursor: CursorId) -> impl Iterator<Item = Position> {
         let all = (cursor, Position::EARLIEST)..=(cursor, Position::LATEST);
         self.reserved.range(all).map(|((_, at), _)| *at)
     }
 
-    /// What a transaction has reserved one by one, in the order of the cursors.
+    /// Iterates over a transaction's pending individual acknowledgments, ordered by cursor.
     pub fn reserved_by(
         &self,
         txn: TxnId,
@@ -189,13 +201,14 @@ impl Participant {
         })
     }
 
-    /// The cumulative acknowledgments in transactions, by cursor.
+    /// Returns the pending cumulative acknowledgments of transactions, by cursor.
     pub fn through(&self) -> &BTreeMap<CursorId, (TxnId, Position, Vec<i64>)> {
         &self.through
     }
 
-    /// Those of the `open` messages of an entry that are not reserved; all are open if there is no set. `None` if nothing
-    /// of the entry is reserved. An empty set means that no message is left.
+    /// Returns the batch indexes of an entry that are unacknowledged (`open`, where `None` means
+    /// all) and not pending in any transaction. An empty set means that no message is left. Returns
+    /// `None` if the entry has no pending acknowledgment.
     pub fn unreserved(
         &self,
         cursor: CursorId,
@@ -216,7 +229,7 @@ impl Participant {
         Some(left)
     }
 
-    /// Whether this is one of the last transactions that their clients have ended.
+    /// Returns whether `txn` is among the transactions most recently ended by their clients.
     pub fn was_ended_by_client(&self, txn: TxnId) -> bool {
         self.ended_by_clients.contains(&txn)
     }
@@ -342,13 +355,13 @@ impl Participant {
         self.ended_by_clients.push_back(txn);
     }
 
-    /// Forgets the aborted ranges before the first entry that is left.
+    /// Drops the aborted ranges before the topic's first remaining entry. Call this after a trim.
     pub(crate) fn trimmed(&mut self, ledgers: &Ledgers) {
         let kept = ledgers.first().unwrap_or(Position::LATEST);
         self.aborted.remove_before(kept);
     }
 
-    /// A cursor is deleted, and its reservations with it.
+    /// Removes the pending transactional acknowledgments of a deleted cursor.
     pub fn forget_cursor(&mut self, cursor: CursorId) {
         self.variable_bytes -= self.through.remove(&cursor).map_or(0, set_bytes);
         if self.reserved_entries(cursor).next().is_none() {
@@ -362,7 +375,8 @@ impl Participant {
             .for_each(|joined| joined.reserved.retain(|(of, _)| *of != cursor));
     }
 
-    /// The changes that rebuild it; those of aborted entries only if `with_ranges`.
+    /// Returns the changes that rebuild the participant's state. The ranges of aborted entries are
+    /// included only if `with_ranges` is set.
     pub(super) fn changes(&self, with_ranges: bool) -> impl Iterator<Item = Change> {
         let open = self.open.iter().flat_map(move |(&txn, joined)| {
             let join = Change::Joined {

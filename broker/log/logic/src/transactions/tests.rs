@@ -97,7 +97,8 @@ fn commits_in_any_order_are_kept_as_a_list_of_ranges_keeps_them() {
 }
 
 proptest! {
-    /// Steps of four transactions on one topic, against the fate of each entry.
+    /// Runs random steps of four transactions on one topic, and compares each entry's state with a
+    /// model.
     #[test]
     fn entries_are_open_or_aborted_as_a_model_says(steps in prop::collection::vec((0..8u8, 0..4usize, 1..64i64), 0..120)) {
         let (mut state, mut txns, mut next) = (Transactions::default(), [1, 2, 3, 4].map(id), Position::new(1, 0));

@@ -1,4 +1,5 @@
-//! Purges against a model: only what all cursors have acknowledged goes, and a schedule has exactly what stays.
+//! Tests purging against a model: only entries that all cursors have acknowledged are removed, and
+//! the schedule lists exactly the remaining ones.
 
 use proptest::prelude::*;
 
@@ -24,7 +25,7 @@ fn all_but_every(step: u64) -> Acknowledged {
     }
 }
 
-/// Reads a topic. Says for each entry whether it is still there, unchanged.
+/// Reads a topic, and returns for each entry whether it is still present and unchanged.
 fn present(model: &Model, topic: u32) -> Vec<bool> {
     let (mut present, mut before) = (Vec::new(), 0);
     while let first @ ..ENTRIES = present.len() as u64 {

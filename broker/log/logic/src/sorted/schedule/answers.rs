@@ -1,4 +1,5 @@
-//! The answers from schedules that their topics have not fetched yet, and the schedules that were found damaged.
+//! Holds the replies to delayed-entry schedule queries until their topics fetch them, and tracks
+//! damaged schedules.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -6,21 +7,22 @@ use super::Reply;
 use crate::TopicId;
 use crate::sorted::Target;
 
-/// Answers that are kept. The oldest goes, and its topic asks again if it still cares.
+/// Maximum number of unfetched replies. The oldest is dropped, and its topic queries again if it
+/// still needs the reply.
 const UNFETCHED_MAX: usize = 256;
 
-/// See the module.
+/// The unfetched replies to delayed-entry schedule queries, and the set of damaged schedules.
 #[derive(Debug, Default)]
 pub(crate) struct Answers {
-    /// Oldest first.
+    /// The unfetched replies, oldest first.
     replies: VecDeque<(TopicId, Target, Reply)>,
     bytes: usize,
-    /// The ids of live tables.
+    /// The ids of the existing tables whose schedule was found damaged.
     pub(crate) damaged: BTreeSet<u64>,
 }
 
 impl Answers {
-    /// Bytes of memory.
+    /// Returns the memory use in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -41,7 +43,7 @@ impl Answers {
         self.remove(index)
     }
 
-    /// Drops the oldest answers until there are at most so many bytes, or only so many `spared` answers.
+    /// Drops the oldest replies until they use at most `bytes`, or only `spared` replies remain.
     pub(crate) fn evict_to(&mut self, bytes: usize, spared: usize) {
         while self.bytes > bytes && self.replies.len() > spared {
             self.remove(0);

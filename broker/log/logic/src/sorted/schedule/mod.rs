@@ -1,7 +1,8 @@
-//! The *schedule* of a table: its delayed entries in the order of topic and delivery time.
+//! The *schedule* of a table: an index of its delayed entries, ordered by topic and delivery time.
 //!
-//! It follows the pieces' B-tree in the index file, as one or more [trees](tree). It names entries by position and has
-//! copies of the small ones, so it says nothing of files, and can be made anew from the pieces.
+//! The schedule follows the main B-tree in the index file, as one or more [trees](tree). It
+//! identifies entries by position and holds copies of the small ones, so it does not depend on file
+//! locations and can be rebuilt from the table's entries.
 
 mod answers;
 mod query;
@@ -25,91 +26,100 @@ use crate::idle::TopicIds;
 use crate::wal::WalError;
 use crate::{Malformed, Position, TopicId};
 
-/// The largest entry that a schedule has a copy of, bytes. Two fit into a page.
+/// Maximum size in bytes of an entry that a schedule stores inline. Two such entries fit into a
+/// page.
 pub(super) const INLINE_MAX: usize = 2000;
-/// Topics of a shard that get schedules. The subscriptions of further ones find their due entries by reading.
+/// Maximum number of topics per shard whose delayed entries are indexed in schedules. Subscriptions
+/// of further topics find due entries by reading the entries themselves.
 pub(crate) const SCHEDULED_MAX: u64 = 65_536;
-/// Trees of one table that a query reads. With more, the table has to be merged first.
+/// Maximum number of a table's schedule trees that a query reads. A table with more must be merged
+/// first.
 const QUERY_TREES_MAX: usize = 16;
 
-/// A delivery time in milliseconds since 1970, and the position that orders entries of the same time.
+/// The sort key of a delayed entry: its delivery time in milliseconds since the Unix epoch, and its
+/// position as a tie-breaker.
 pub type DueKey = (u64, Position);
 
-/// A delayed entry.
+/// A delayed entry returned from a table's schedule.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct DueRow {
-    /// Its delivery time, milliseconds since 1970.
+    /// The entry's delivery time, in milliseconds since the Unix epoch.
     pub at_ms: u64,
-    /// Its position.
+    /// The entry's position.
     pub position: Position,
-    /// The entry as published, if it is small. It shares its memory with nothing.
+    /// The entry's published bytes, if it is small enough to be stored inline. The buffer is not
+    /// shared.
     pub data: Option<Bytes>,
 }
 
-/// Delayed entries in the order of their keys.
+/// One page of delayed entries, ordered by delivery time and position.
 #[derive(Clone, Debug, Default)]
 pub struct DueRows {
-    /// There may be none even if more follow.
+    /// The delayed entries. The list may be empty even if more entries follow.
     pub rows: Vec<DueRow>,
-    /// The key to continue with; `None` at the end.
+    /// The key at which the next query should continue, or `None` at the end.
     pub next: Option<DueKey>,
 }
 
-/// The outcome of a question to the schedules.
+/// The result of querying the tables' schedules of delayed entries.
 #[derive(Clone, Debug)]
 pub enum Lookup<T> {
-    /// The answer. It is handed out once.
+    /// The query's result, which is returned only once.
     Ready(T),
-    /// The disk is read. The topic is woken then, and asks the same again.
+    /// The result is being read from disk. The topic is woken when it is ready, and must repeat the
+    /// query.
     Miss,
-    /// A table has no schedule of the topic, or a damaged one.
+    /// A table has no schedule for the topic, or its schedule is damaged.
     Unindexed,
 }
 
-/// One B-tree of a schedule. Its root is its last page.
+/// One B-tree of a table's delayed-entry schedule. The root is its last page.
 #[derive(Clone, Debug, Eq, PartialEq)]
 struct Tree {
     pages: Range<u32>,
-    /// Those of its first and its last row.
+    /// The topic ids of the tree's first and last rows.
     topics: RangeInclusive<TopicId>,
 }
 
-/// What a [`Table`] knows of its schedule.
+/// The descriptor of a [`Table`]'s schedule, which is its index of delayed entries by delivery
+/// time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Schedule {
-    /// The topics whose delayed entries all have a row. Rows of other topics mean nothing.
+    /// The topics whose delayed entries are all indexed. Rows of other topics are ignored.
     topics: TopicIds,
     trees: Vec<Tree>,
-    /// [`Table::live`] when the trees were written.
+    /// The value of [`Table::live`] when the trees were written.
     live: u64,
 }
 
 impl Eq for Schedule {}
 
 impl Schedule {
-    /// The topics that it was made for.
+    /// Returns the topics whose delayed entries this schedule indexes.
     pub fn topics(&self) -> &TopicIds {
         &self.topics
     }
 
-    /// Whether it answers questions about a topic.
+    /// Returns whether the schedule can be queried for `topic`: it indexes the topic, in no more
+    /// than `QUERY_TREES_MAX` trees.
     pub fn serves(&self, topic: TopicId) -> bool {
         self.topics.contains(topic) && self.trees_of(topic).nth(QUERY_TREES_MAX).is_none()
     }
 
-    /// Its bytes in the index file.
+    /// Returns the schedule's size in the index file, in bytes.
     pub fn bytes(&self) -> u64 {
         let ends = self.trees.first().zip(self.trees.last());
         let pages = ends.map_or(0, |(first, last)| last.pages.end - first.pages.start);
         u64::from(pages) * PAGE as u64
     }
 
-    /// Whether the table has none, and is stored as before format 8.
+    /// Returns whether the table has no schedule, in which case it is encoded as before format 8.
     pub(super) fn is_empty(&self) -> bool {
         self.topics.is_empty() && self.trees.is_empty()
     }
 
-    /// Whether half of what it was written for has died, now that its table has so many `live` bytes.
+    /// Returns whether the table's `live` bytes have dropped below half of their value when the
+    /// schedule was written.
     pub(super) fn is_outdated(&self, live: u64) -> bool {
         live < self.live / 2
     }
@@ -133,7 +143,7 @@ impl Schedule {
         }
     }
 
-    /// Reads a schedule that begins at page `start`.
+    /// Decodes the descriptor of a schedule whose first page in the index file is `start`.
     pub(super) fn decode(r: &mut Reader<'_>, mut start: u32) -> Result<Self, Malformed> {
         let malformed = Malformed::Inconsistent("a schedule");
         let mut schedule = Self {
@@ -153,7 +163,7 @@ impl Schedule {
     }
 }
 
-/// Reads all of a table's schedule. The error is that of its first damaged page.
+/// Reads and verifies a table's entire schedule. Returns the error for the first damaged page.
 pub(crate) async fn verify_schedule(table: &Table, disk: &impl Disk) -> Result<(), WalError> {
     for tree in &table.schedule.trees {
         let mut items = tree::Items::new(table.id, tree);
@@ -162,7 +172,8 @@ pub(crate) async fn verify_schedule(table: &Table, disk: &impl Disk) -> Result<(
     Ok(())
 }
 
-/// The delivery time of an entry, if it has one. The entry's first bytes are enough.
+/// Returns an entry's `deliver_at_time`, if it has one. `data` needs to contain only the entry's
+/// metadata.
 pub(super) fn due_time(data: &[u8]) -> Option<u64> {
     let at = Entry::parse(data).ok()?.metadata_view()?.deliver_at_time?;
     u64::try_from(at).ok().filter(|at| *at > 0)

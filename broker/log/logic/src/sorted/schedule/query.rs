@@ -1,4 +1,4 @@
-//! Answers a question from the schedules of several tables.
+//! Executes a query over the delayed-entry schedules of several tables.
 
 use bytes::Bytes;
 
@@ -8,37 +8,38 @@ use crate::Position;
 use crate::sorted::{Disk, PageCache, Query};
 use crate::wal::WalError;
 
-/// Rows of one answer. The next question continues after them.
+/// Maximum number of rows in one reply. The next query continues after them.
 const ROWS_MAX: usize = 1024;
-/// Bytes of their entries; the last may add to them.
+/// Maximum total size of the inline entries in one reply, in bytes. The last entry may exceed it.
 const ROWS_BYTES: usize = 256 << 10;
-/// Rows that a query looks at, if most are outside its positions.
+/// Maximum number of rows that a query examines, which matters if most are outside its position
+/// range.
 const SEEN_MAX: usize = 8192;
 
-/// What a query wants to know of a range of positions.
+/// A query about the delayed entries in a range of positions.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
 pub enum Question {
-    /// The delayed entries from this key on.
+    /// List the delayed entries, starting at this delivery time and position.
     Rows(DueKey),
-    /// How many entries in the tables of the range are due at this time or later.
+    /// Count the entries that are due at this time or later, in all tables that overlap the range.
     Count(u64),
 }
 
-/// The answer to a [`Question`].
+/// The reply to a [`Question`].
 #[derive(Clone, Debug)]
 pub enum Reply {
-    /// For [`Question::Rows`].
+    /// The delayed entries requested by [`Question::Rows`].
     Rows(DueRows),
-    /// For [`Question::Count`].
+    /// The number of entries requested by [`Question::Count`].
     Count(u64),
-    /// A table has no schedule of the topic.
+    /// One of the tables has no schedule for the topic.
     Unindexed,
     /// The schedule of the table with this id is damaged, or the disk cannot read it.
     Damaged(u64, WalError),
 }
 
 impl Reply {
-    /// Bytes on the heap, about.
+    /// Returns the approximate heap usage in bytes.
     pub(super) fn memory(&self) -> usize {
         match self {
             Self::Rows(DueRows { rows, .. }) => {
@@ -51,7 +52,7 @@ impl Reply {
 }
 
 impl Question {
-    /// Answers it for the positions from `first` to `last` of the query's topic.
+    /// Executes this schedule query for the positions from `first` to `last` of the query's topic.
     pub(in crate::sorted) async fn answer(
         self,
         query: &Query,
@@ -79,7 +80,8 @@ impl Question {
             Self::Count(ms) => search.count(ms).await.map(Reply::Count),
         };
         match reply {
-            // A bad sector must not hold back entries that can be read. A bucket that is away has another error.
+            // Treat a disk read error as a damaged schedule, so that a bad sector does not hold
+            // back readable entries. An unavailable bucket yields a different error.
             Err(error @ (WalError::Corrupt { .. } | WalError::Unavailable(_))) => {
                 Ok(Reply::Damaged(search.items.table, error))
             }
@@ -98,7 +100,8 @@ struct Search<'a, D> {
 }
 
 impl<D: Disk> Search<'_, D> {
-    /// Goes to a key in all trees. Returns the number of rows before it.
+    /// Seeks to a key in all schedule trees of the tables. Returns the total number of rows before
+    /// the key.
     async fn seek(&mut self, (at_ms, position): DueKey) -> Result<u64, WalError> {
         let key = Key::new(self.query.topic, at_ms, position);
         let mut before = 0_u64;

@@ -1,4 +1,5 @@
-//! Schedules against a model: whatever is merged and trimmed, they have exactly the delayed entries, in order.
+//! Tests schedules against a model: after any merges and trims, they list exactly the delayed
+//! entries, in order.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::sorted::{
 };
 
 const TOPICS: TopicId = 3;
-/// Entries of a ledger.
+/// Number of entries per ledger.
 const LEDGER: u64 = 1500;
 pub(crate) const ALL: (Position, Position) = (Position::EARLIEST, Position::LATEST);
 
@@ -22,13 +23,15 @@ pub(crate) fn position(number: u64) -> Position {
     Position::new((1 + number / LEDGER) as i64, (number % LEDGER) as i64)
 }
 
-/// Two of three entries are delayed, many of them to the same time.
+/// Returns an entry's delivery time. Two out of three entries are delayed, many of them to the same
+/// time.
 fn time(topic: TopicId, number: u64) -> Option<u64> {
     let mixed = (number * 7 + u64::from(topic)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
     (!mixed.is_multiple_of(3)).then_some(1 + mixed % 500)
 }
 
-/// Entry n is published at time n + 1. Every 97th is too large for a copy.
+/// Builds the bytes of an entry. Entry n is published at time n + 1, and every 97th entry is too
+/// large to be stored inline.
 pub(crate) fn data(topic: TopicId, number: u64) -> Vec<u8> {
     let mut metadata = vec![0x0a, 1, b'p', 0x10, 0, 0x18];
     put_varint(&mut metadata, number + 1);
@@ -45,7 +48,7 @@ pub(crate) fn data(topic: TopicId, number: u64) -> Vec<u8> {
     .concat()
 }
 
-/// All topics have the entries with the same numbers.
+/// A test shard with sorted tables, in which every topic has the same range of entry numbers.
 #[derive(Default)]
 pub(crate) struct Model {
     pub(crate) files: Files,
@@ -64,7 +67,7 @@ impl Model {
         }
     }
 
-    /// Adds a table without a schedule.
+    /// Adds a table with `count` new entries per topic and no delayed-entry schedule.
     pub(crate) fn add(&mut self, count: u64) {
         let (output, start) = (self.output(), self.numbers.end);
         let mut writer = TableWriter::new(&self.files, output);
@@ -106,7 +109,8 @@ impl Model {
         Floors::new(Default::default(), firsts.collect())
     }
 
-    /// Merges all tables, with a schedule of all topics and without copying, unless `change` says otherwise.
+    /// Merges all tables. By default the merge builds a schedule for all topics and copies no data;
+    /// `change` can alter the job.
     pub(crate) fn merge(&mut self, change: impl FnOnce(&mut MergeJob)) -> Report {
         let mut job = MergeJob {
             tables: self.tables.all().to_vec(),
@@ -148,7 +152,8 @@ impl Model {
         }
     }
 
-    /// The schedules have the delayed entries in `range` that `exist`, and no others. Returns their rows.
+    /// Asserts that the schedules list exactly the delayed entries in `range` that `exist`. Returns
+    /// their rows.
     pub(crate) fn check(
         &self,
         topic: TopicId,

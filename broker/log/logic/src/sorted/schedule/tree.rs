@@ -1,12 +1,13 @@
-//! A B-tree of a schedule. Its pages have the header of the [index](crate::sorted::index), and rows of any length.
+//! A B-tree of a table's delayed-entry schedule. Its pages have the same header as the main
+//! [index](crate::sorted::index), and variable-length rows.
 //!
 //! ```text
 //! row  topic u32 | time u64 | ledger i64 | entry u32 | length u16 | data
 //! ```
-//! In a leaf, the data is the entry, or nothing if that is large.
+//! In a leaf, the data is the entry itself, or empty if the entry is large.
 //!
-//! A row of a higher level has the first key below it. Its data is the child's page (u32), and the number of rows in
-//! the leaves before that child (u64).
+//! A row at a higher level holds the first key of its child. Its data is the child's page number
+//! (u32) and the number of leaf rows before that child (u64).
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -25,7 +26,7 @@ use crate::{Position, TopicId};
 
 const HEAD_LEN: usize = 26;
 
-/// What the rows are ordered by.
+/// The sort key of a schedule row: topic, delivery time and position.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Key {
     pub(super) topic: TopicId,
@@ -43,14 +44,14 @@ impl Key {
     }
 }
 
-/// A row.
+/// A row of a schedule tree.
 #[derive(Clone, Debug)]
 pub(super) struct Item {
     pub(super) key: Key,
     pub(super) data: Bytes,
 }
 
-/// The rows that are left of a page.
+/// The unread rows of one page of a schedule tree.
 #[derive(Debug, Default)]
 struct PageRows {
     rest: Bytes,
@@ -80,7 +81,7 @@ impl PageRows {
     }
 }
 
-/// The rows of a tree from some key on.
+/// A cursor over the leaf rows of one schedule tree, in key order.
 #[derive(Debug)]
 pub(super) struct Items {
     table: u64,
@@ -90,7 +91,7 @@ pub(super) struct Items {
 }
 
 impl Items {
-    /// Begins before the first row.
+    /// Creates a cursor positioned before the tree's first row.
     pub(super) fn new(table: u64, tree: &Tree) -> Self {
         Self {
             table,
@@ -100,7 +101,7 @@ impl Items {
         }
     }
 
-    /// Goes to the first row that is not before `key`. Returns the number of rows before it.
+    /// Seeks to the first row at or after `key`. Returns the number of rows before it.
     pub(super) async fn seek(
         &mut self,
         key: Key,
@@ -119,7 +120,8 @@ impl Items {
                 return Ok(before);
             };
             let child = passed.last().unwrap_or(first).data;
-            // A child is written before its parent.
+            // A child page is always written before its parent, so any other page number indicates
+            // damage.
             if !(self.pages.start..number).contains(&u32_at(&child, 0)) {
                 let (file, offset) = self.place(number);
                 return Err(disk.damage(file, offset, "a page of a schedule leads nowhere"));
@@ -136,7 +138,8 @@ impl Items {
             let Some(number) = self.pages.next() else {
                 return Ok(None);
             };
-            // A query may need one page of a tree or all that it can take, so the reads grow.
+            // Grow the read-ahead with the bytes read so far, because a query may need just one
+            // page or as many as it can use.
             let ahead = (self.window.read_bytes as usize / 2 / PAGE * PAGE).min(SCAN_BYTES);
             let at = self.place(number);
             let raw = self.window.get(disk, at, PAGE, ahead).await?;
@@ -152,15 +155,15 @@ impl Items {
     }
 }
 
-/// The rows of several trees, in order.
+/// Merges the rows of several schedule trees in key order.
 #[derive(Debug, Default)]
 pub(super) struct MergedItems {
-    /// Each with the data of its row in `heads`.
+    /// The cursor of each tree, with the data of its current row in `heads`.
     inputs: Vec<(Items, Bytes)>,
     heads: BinaryHeap<Reverse<(Key, usize)>>,
-    /// The inputs whose next row has to be read.
+    /// The indexes of the inputs whose next row must be read.
     due: Vec<usize>,
-    /// The table that was read last, which an error is about.
+    /// The id of the most recently read table, to which any error applies.
     pub(super) table: u64,
 }
 
@@ -170,7 +173,7 @@ impl MergedItems {
         self.inputs.push((items, Bytes::new()));
     }
 
-    /// The next row, and the index of its tree.
+    /// Returns the next row in key order, and the index of the tree that it came from.
     pub(super) async fn next(
         &mut self,
         disk: &impl Disk,
@@ -196,16 +199,16 @@ impl MergedItems {
     }
 }
 
-/// The unfinished page of a level.
+/// The unfinished page at one level of a tree being built.
 #[derive(Debug, Default)]
 struct OpenPage {
-    /// Its first key, and the number of rows in the leaves before that.
+    /// The page's first key, and the number of leaf rows before that key.
     first: Option<(Key, u64)>,
     count: usize,
     body: Vec<u8>,
 }
 
-/// Builds trees from rows in rising order, one after the other.
+/// Builds schedule trees one after another, each from rows in ascending order.
 #[derive(Debug)]
 pub(super) struct TreeBuilder {
     table: u64,
@@ -234,7 +237,8 @@ impl TreeBuilder {
         self.rows += 1;
     }
 
-    /// Appends the remaining pages to `out`. Returns the tree, unless it has no row.
+    /// Appends the remaining pages to `out`. Returns the finished tree, or `None` if it has no
+    /// rows.
     pub(super) fn finish(&mut self, out: &mut Vec<u8>) -> Option<Tree> {
         let mut level = 0;
         while level < self.levels.len() {

@@ -1,4 +1,5 @@
-//! Writes the schedule of a table whose pieces are written: from entries in any order, and from other schedules.
+//! Writes a table's delayed-entry schedule after its data is written. The input is unsorted entries
+//! and the schedules of other tables.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,21 +16,22 @@ use crate::stored::rows::whole_piece;
 use crate::wal::WalError;
 use crate::{Position, TopicId};
 
-/// Trees that a merge makes one of. Each takes memory for reading ahead.
+/// Maximum number of schedule trees that are merged into one. Each needs memory for read-ahead.
 const MERGED_TREES_MAX: usize = 64;
-/// After each so many trees of a table, the next ones are larger: their list has to fit into a record.
+/// After every `TREES_STEP` trees in a table, further trees are made larger, because the list of
+/// trees must fit into a log record.
 const TREES_STEP: usize = 4096;
 
-/// The rows of the next tree.
+/// A buffer of unsorted delayed entries for the next schedule tree.
 #[derive(Debug, Default)]
 pub(in crate::sorted) struct Unsorted {
     data: Vec<u8>,
-    /// Each with its part of `data`.
+    /// The key of each row, and the range of its inline entry in `data`.
     rows: Vec<(Key, Range<u32>)>,
 }
 
 impl Unsorted {
-    /// Those of some entries that are delayed. Each is a range of `data`.
+    /// Collects the delayed entries among `entries`, each of which is given as a range of `data`.
     pub(in crate::sorted) fn of(
         data: Vec<u8>,
         entries: impl Iterator<Item = (TopicId, Position, Range<u32>)>,
@@ -58,7 +60,7 @@ impl Unsorted {
     }
 }
 
-/// See the module.
+/// Writes a table's schedule, which is its index of delayed entries by delivery time.
 #[derive(Debug)]
 pub(in crate::sorted) struct ScheduleWriter<'a, D> {
     disk: &'a D,
@@ -67,14 +69,15 @@ pub(in crate::sorted) struct ScheduleWriter<'a, D> {
     builder: TreeBuilder,
     unsorted: Unsorted,
     window: Window,
-    /// Memory in which the rows of pieces are gathered for a tree, bytes.
+    /// Memory in bytes for buffering delayed entries before they are written as one tree.
     pub(in crate::sorted) gather_bytes: usize,
-    /// What the disk fails to read counts as damaged.
+    /// Whether disk read errors are treated as damage instead of failing the job.
     pub(in crate::sorted) gives_up: bool,
 }
 
 impl<'a, D: Disk> ScheduleWriter<'a, D> {
-    /// Continues the index `file` of a table. The caller has to add all delayed entries of `topics`.
+    /// Starts a schedule at the end of a table's index `file`. The caller must add all delayed
+    /// entries of `topics`.
     pub(in crate::sorted) fn new(
         disk: &'a D,
         mut table: Table,
@@ -94,7 +97,8 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         }
     }
 
-    /// The topics that it is made for. One whose entries cannot all be read leaves them.
+    /// Returns the topics that the schedule covers. A topic is removed if any of its entries is
+    /// unreadable.
     pub(in crate::sorted) fn topics(&self) -> &TopicIds {
         &self.table.schedule.topics
     }
@@ -104,7 +108,8 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
             || (self.gives_up && matches!(error, WalError::Unavailable(_)))
     }
 
-    /// Adds the rows of other tables whose entries `stay`. After damage the new schedule has no topic.
+    /// Adds the schedule rows of other `tables` for the entries that `stays` accepts. If a schedule
+    /// is damaged, the new schedule covers no topic.
     pub(in crate::sorted) async fn add_tables(
         &mut self,
         tables: &[Arc<Table>],
@@ -146,7 +151,8 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         Ok(())
     }
 
-    /// Reads a piece, if it is of one of the topics, and adds the delayed entries that `stay`.
+    /// Reads the entries of `row` if the schedule covers its topic, and adds the delayed entries
+    /// that `stays` accepts.
     pub(in crate::sorted) async fn add_piece(
         &mut self,
         row: &Row,
@@ -167,7 +173,8 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         };
         report.read_bytes += std::mem::take(&mut self.window.read_bytes);
         let Some(entries) = whole_piece(row, &raw) else {
-            // Without a row an entry would never fall due, even if its file came back.
+            // Drop the topic from the schedule. An unreadable entry would get no row and never
+            // become due, even if its file were restored.
             self.table.schedule.topics.remove(row.topic);
             report.note_damage(row.file);
             return Ok(());
@@ -186,7 +193,7 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         Ok(())
     }
 
-    /// Adds rows as a tree of their own.
+    /// Sorts the buffered rows and writes them as a separate tree.
     pub(in crate::sorted) async fn add_tree(&mut self, unsorted: Unsorted) -> Result<(), WalError> {
         let Unsorted { data, mut rows } = unsorted;
         rows.sort_unstable_by_key(|(key, _)| *key);
@@ -210,7 +217,7 @@ impl<'a, D: Disk> ScheduleWriter<'a, D> {
         }
     }
 
-    /// Ends and syncs the index file.
+    /// Completes and syncs the index file, and returns the finished table.
     pub(in crate::sorted) async fn finish(mut self) -> Result<Table, WalError> {
         let rest = std::mem::take(&mut self.unsorted);
         self.add_tree(rest).await?;

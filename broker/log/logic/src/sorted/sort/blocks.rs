@@ -1,4 +1,4 @@
-//! Finds the blocks of a sort in their segments, and takes its extents out of them.
+//! Locates the blocks of a sort job in their segments, and extracts the job's extents from them.
 
 use bytes::Bytes;
 
@@ -12,27 +12,28 @@ use crate::sorted::{Disk, FileId, LONG_BYTES, Row, entries_of};
 use crate::stored::{LiveSegment, Scanned};
 use crate::wal::WalError;
 
-/// Bytes that are read at once where blocks are small.
+/// Read-ahead size in bytes when blocks are small.
 const AHEAD_BYTES: usize = 256 << 10;
-/// Ranges that a job may give up. With more, the disk has failed and not a sector.
+/// Maximum number of unreadable ranges that a job treats as damage. More than that indicates a
+/// failed disk rather than bad sectors.
 const UNREADABLE_MAX: usize = 16;
-/// Entries at the beginning of a long extent that are looked at for a delivery time.
+/// Number of entries at the start of a long extent that are checked for a delivery time.
 const SAMPLES: usize = 4;
 
-/// Finds and reads blocks, mostly in rising order.
+/// Locates and reads log blocks for a sort job, mostly in ascending order.
 pub(super) struct Blocks<'a, D> {
     disk: &'a D,
     segments: &'a [SegmentMap],
     dense: &'a [u64],
     pub(super) window: Window,
-    /// The last block that was found.
+    /// The location of the most recently found block.
     pub(super) last: BlockPlace,
-    /// How many more unreadable ranges count as damage.
+    /// Number of further unreadable ranges that may be treated as damage.
     may_give_up: usize,
-    /// Bytes to read with the next header.
+    /// Number of bytes to read together with the next block header.
     ahead: usize,
     long_request: usize,
-    /// The last blocks that took a scan, because a header is damaged.
+    /// The result of the most recent scan, which is needed when a block header is damaged.
     scanned: Option<Scanned>,
     gives_up: bool,
 }
@@ -56,7 +57,7 @@ impl<'a, D: Disk> Blocks<'a, D> {
     async fn get(&mut self, at: (FileId, u64), len: usize) -> Result<Bytes, WalError> {
         let mut read = self.window.get(self.disk, at, len, self.ahead).await;
         if self.may_give_up > 0 && matches!(read, Err(WalError::Unavailable(_))) {
-            // The bad sector may be in what was read ahead.
+            // Retry without read-ahead, because the bad sector may be outside the requested range.
             read = self.window.get(self.disk, at, len, 0).await;
             if let Err(WalError::Unavailable(_)) = read {
                 self.may_give_up -= 1;
@@ -64,13 +65,14 @@ impl<'a, D: Disk> Blocks<'a, D> {
             }
         }
         match read {
-            // The segment is missing.
+            // The segment file is missing, so treat it as empty.
             Err(WalError::Corrupt { .. }) => Ok(Bytes::new()),
             read => read,
         }
     }
 
-    /// [`Self::find`] beyond a damaged header. If the block is not intact, this notes what is left of it.
+    /// Like [`Self::find`], but scans past a damaged header. If the block is not intact, records
+    /// the location of its remains in `gathered`.
     async fn search(
         &mut self,
         seq: u64,
@@ -111,7 +113,8 @@ impl<'a, D: Disk> Blocks<'a, D> {
         Ok(None)
     }
 
-    /// The bytes from `at` in block `seq` that a long request has: whole blocks, and the next header.
+    /// Returns the length of a large read that starts at offset `at` in block `seq` and covers
+    /// whole blocks plus the next header.
     fn whole_blocks(&self, seq: u64, at: u64) -> usize {
         let map = segment_of(self.segments, seq);
         let ends = (seq + 1..).map_while(|next| map?.offset_of(next)?.checked_sub(at));
@@ -127,8 +130,8 @@ impl<'a, D: Disk> Blocks<'a, D> {
             .is_some_and(|it| it.seqs.contains(&seq))
     }
 
-    /// The location and the header of a block; `None` if the header is damaged. Goes from header to header, and page by
-    /// page over damage.
+    /// Returns the location and header of a block, or `None` if its header is damaged. Scans from
+    /// header to header, and page by page past damage.
     async fn find(&mut self, seq: u64) -> Result<Option<(FileId, u64, BlockHeader)>, WalError> {
         let map = segment_of(self.segments, seq).ok_or(WalError::Trimmed)?;
         let (id, file) = (map.segment.id, FileId::segment(map.segment.id));
@@ -169,7 +172,8 @@ impl<'a, D: Disk> Blocks<'a, D> {
         }
     }
 
-    /// Takes extents of one block, which are in the order of topic and position. Damaged entries are left out.
+    /// Collects the extents in `group`, which are in one block and ordered by topic and position.
+    /// Damaged entries are skipped.
     pub(super) async fn gather(
         &mut self,
         group: &[(u32, &PlannedExtent)],
@@ -190,7 +194,7 @@ impl<'a, D: Disk> Blocks<'a, D> {
             .as_segment()
             .is_some_and(|id| self.dense.binary_search(&id).is_ok());
         if is_dense {
-            // One read for the times of all extents.
+            // Read the whole block once, rather than reading each extent's timestamps separately.
             self.get((file, offset), header.padded_len()).await?;
         }
         let mut to_copy = Vec::with_capacity(group.len());
@@ -222,9 +226,10 @@ impl<'a, D: Disk> Blocks<'a, D> {
         Ok(())
     }
 
-    /// The row of an extent that can stay where it is: one long entry, or long and most of the rest of its block, or any
-    /// of a dense segment. Only its first page is read, for the times. Short entries that a schedule has to read anyway
-    /// are copied.
+    /// Returns an index row for an extent that can stay in its segment: a single long entry, a long
+    /// extent that fills most of the rest of its block, or any extent of a dense segment. Only its
+    /// first page is read, for the timestamps. Returns `None` for short entries that the schedule
+    /// must read anyway, so that they are copied.
     async fn in_place(
         &mut self,
         planned: &PlannedExtent,
