@@ -1,4 +1,4 @@
-//! The options of a client of S3, from Amazon's variables and Pulsar's settings.
+//! Builds the options of an S3 client from the `AWS_*` environment variables and Pulsar's settings.
 
 use std::collections::BTreeMap;
 
@@ -8,34 +8,36 @@ use vela_config::Settings;
 
 use crate::location::clean;
 
-/// A variable that begins so takes the place of the one that begins with `AWS_`, for the journals' bucket.
+/// The prefix of the environment variables that override the corresponding `AWS_` variables for the
+/// journal bucket.
 pub const JOURNAL_VARIABLES: &str = "VELA_JOURNAL_AWS_";
 const CA_BUNDLE: &str = "aws_ca_bundle";
 
-/// Options that make sense only together. The journals' bucket has none of a group from the storage if it has its own.
+/// Groups of options that only make sense together. If the journal bucket sets any option of a
+/// group, it inherits none of that group from the main storage bucket.
 const GROUPS: [&[Key]; 3] = [
     &[Key::Endpoint, Key::S3Endpoint],
     &[Key::Region, Key::DefaultRegion],
     &[Key::AccessKeyId, Key::SecretAccessKey, Key::Token],
 ];
 
-/// Whether this is the name of a directory bucket, as those of S3 Express are.
+/// Returns whether `name` is the name of an S3 directory bucket, as used by S3 Express.
 pub(crate) fn is_directory_bucket(name: &str) -> bool {
     name.ends_with("--x-s3") || name.ends_with("--xa-s3")
 }
 
-/// A value, and the variable or setting that gives it.
+/// An option's value, and the name of the environment variable or setting that supplied it.
 struct Given {
     by: String,
     value: String,
 }
 
-/// By the names that `object_store` has for them.
+/// The options of an S3 client, keyed by their names in the `object_store` crate.
 #[derive(Default)]
 pub(crate) struct Options(BTreeMap<String, Given>);
 
 impl Options {
-    /// Those of the storage.
+    /// Builds the options for the main storage bucket.
     pub(crate) fn new(variables: &[(String, String)], settings: &Settings) -> Self {
         let mut options = Self::read(variables, "AWS_");
         if let Some(region) = &settings.s3_managed_ledger_offload_region {
@@ -51,7 +53,8 @@ impl Options {
         options
     }
 
-    /// Those of the journals' bucket. An empty variable only takes the storage's value away.
+    /// Derives the options for the journal bucket from those of the storage bucket. An empty
+    /// variable removes the inherited value.
     pub(crate) fn for_journal(mut self, variables: &[(String, String)]) -> Self {
         let own = Self::read(variables, JOURNAL_VARIABLES);
         let is_own = |group: &&[Key]| group.iter().any(|key| own.get(key).is_some());
@@ -95,19 +98,22 @@ impl Options {
         Some(&self.get(Key::S3Endpoint).or(self.get(Key::Endpoint))?.value)
     }
 
-    /// The variable that names a file of certificates, and its value.
+    /// Returns the name of the environment variable that specifies a CA bundle file, and its value.
     pub(crate) fn ca_bundle(&self) -> Option<(&str, &str)> {
         self.get(CA_BUNDLE).map(|it| (&*it.by, it.value.trim_end()))
     }
 
-    /// Whether uploads may go without their SHA-256: TLS protects them, and the operator has not chosen.
+    /// Returns whether uploads may omit the SHA-256 payload hash: TLS protects them, and the
+    /// operator has not configured this explicitly.
     pub(crate) fn may_skip_hashes(&self) -> bool {
         let has_tls = |text| Url::parse(text).is_ok_and(|url| url.scheme() == "https");
         self.endpoint().is_none_or(has_tls) && self.get(Key::UnsignedPayload).is_none()
     }
 
+    /// Creates an S3 client builder for `bucket` with these options.
+    ///
     /// # Errors
-    /// Names a value at which the library would panic.
+    /// Returns a message that names any value that would make the `object_store` crate panic.
     pub(crate) fn builder(mut self, bucket: &str) -> Result<AmazonS3Builder, String> {
         self.choose_express(bucket);
         let (mut builder, mut is_plain) = (AmazonS3Builder::new(), false);
@@ -140,7 +146,8 @@ impl Options {
         Ok(builder.with_bucket_name(bucket))
     }
 
-    /// Amazon serves a directory bucket only at the endpoint of its zone. At another server the name means nothing.
+    /// Enables S3 Express for a directory bucket on AWS, which is served only at its zonal
+    /// endpoint. On other servers the bucket name has no special meaning.
     fn choose_express(&mut self, bucket: &str) {
         if !is_directory_bucket(bucket) {
             return self.set(Key::S3Express, bucket, "false");

@@ -1,4 +1,5 @@
-//! Threads that carry the connections of another thread's requests, and so do their encryption and their system calls.
+//! Helper threads (carriers) that run the connections for another thread's requests, which moves
+//! TLS and system call overhead off that thread.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -12,14 +13,15 @@ use vela_object_store::Error;
 use crate::{local, run};
 
 thread_local! {
-    /// The next to use is first. Each ends when its sender is dropped.
+    /// This thread's helper threads in round-robin order. Each exits when its sender is dropped.
     static CARRIERS: RefCell<VecDeque<(Handle, oneshot::Sender<()>)>> = const { RefCell::new(VecDeque::new()) };
 }
 
-/// Spreads the calling thread's further connections over so many new threads, if that is more than one. They end with it.
+/// Spreads the calling thread's future connections over `threads` new helper threads, if `threads`
+/// is more than one. They exit with the calling thread.
 ///
 /// # Errors
-/// `Local` if a thread or its runtime cannot be made.
+/// Returns `Local` if a thread or its runtime cannot be created.
 pub fn spread_connections(name: &str, threads: usize) -> Result<(), Error> {
     for number in (0..threads).filter(|_| threads > 1) {
         let ((sender, started), (end, ended)) = (sync_channel(1), oneshot::channel());
@@ -40,7 +42,8 @@ pub fn spread_connections(name: &str, threads: usize) -> Result<(), Error> {
     Ok(())
 }
 
-/// Runs a request on the next carrier, if there is one. A connection stays with the thread that has opened it.
+/// Runs a request on the next helper thread, or on the calling thread if there is none. A
+/// connection stays on the thread that opened it.
 pub(crate) async fn carry<T: Send + 'static>(
     request: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, JoinError> {
@@ -51,7 +54,7 @@ pub(crate) async fn carry<T: Send + 'static>(
     let Some(carrier) = next else {
         return Ok(request.await);
     };
-    // A request that is given up must end.
+    // Use a `JoinSet`, so that the request is aborted if this future is dropped.
     let mut task = JoinSet::new();
     task.spawn_on(request, &carrier);
     match task.join_next().await {

@@ -1,7 +1,8 @@
-//! Credentials that are renewed in the background.
+//! Cloud credentials that are renewed in the background.
 //!
-//! `object_store` renews them inside a request, minutes before they expire, and fails the request if their source does.
-//! Here requests take the last good ones, and only the store says whether those have expired.
+//! The `object_store` crate renews credentials inside a request, minutes before they expire, and
+//! fails the request if the credential source fails. Here requests use the last good credentials
+//! instead, and only the store decides whether those have expired.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
@@ -11,14 +12,15 @@ use async_trait::async_trait;
 use object_store::CredentialProvider;
 use tokio::task::JoinHandle;
 
-/// Time between two calls of the library's provider, which asks its source only near the expiry.
+/// Interval for polling the library's credential provider, which contacts its source only shortly
+/// before expiry.
 const RENEW_EVERY: Duration = Duration::from_secs(5);
-/// How long the source may take.
+/// Timeout for one request to the credential source.
 const RENEW_WAIT: Duration = Duration::from_secs(30);
 
 pub(crate) type Provider<T> = Arc<dyn CredentialProvider<Credential = T>>;
 
-/// The last good credentials of one cloud, which all threads of the process share.
+/// The last good credentials for one cloud provider, shared by all threads of the process.
 pub(crate) struct Keys<T>(RwLock<Option<Arc<T>>>);
 
 impl<T: Send + Sync> Keys<T> {
@@ -26,7 +28,8 @@ impl<T: Send + Sync> Keys<T> {
         Self(RwLock::new(None))
     }
 
-    /// A provider that waits for `source` only while the process has no credentials at all.
+    /// Returns a credential provider that renews from `source` in the background. Requests wait for
+    /// `source` only while the process has no credentials at all.
     pub(crate) fn renewed_by(&'static self, source: &Provider<T>) -> Provider<T> {
         Arc::new(LastGood {
             keys: self,
@@ -48,7 +51,7 @@ impl<T: Send + Sync> Keys<T> {
         Ok(keys)
     }
 
-    /// Ends with the store that has the source.
+    /// Renews the credentials periodically until the store that owns `source` is dropped.
     async fn renew(&self, source: Weak<dyn CredentialProvider<Credential = T>>) {
         let mut has_failed = false;
         while let Some(source) = source.upgrade() {
@@ -89,7 +92,8 @@ impl<T: Send + Sync> CredentialProvider for LastGood<T> {
             Some(keys) => keys,
             None => self.keys.fetch(Arc::clone(&self.source)).await?,
         };
-        // The task ends with its runtime, and a store may be made before one and outlive it.
+        // Start the renewal task lazily, and restart it if it has ended: a task ends with its
+        // runtime, but a store may be created before a runtime and outlive it.
         let mut renewing = self.renewing.lock().unwrap_or_else(PoisonError::into_inner);
         if renewing.as_ref().is_none_or(JoinHandle::is_finished) {
             *renewing = Some(tokio::spawn(self.keys.renew(Arc::downgrade(&self.source))));

@@ -1,4 +1,4 @@
-//! The client of S3, Google Cloud Storage, Azure Blob Storage and `file://` buckets.
+//! The object store client for S3, Google Cloud Storage, Azure Blob Storage and `file://` buckets.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -22,13 +22,13 @@ use self::location::Role;
 pub use self::location::prepare;
 pub use self::objects::{Objects, Report};
 
-/// Threads for reading and writing files, and for looking up names.
+/// Maximum number of blocking threads for file IO and DNS lookups.
 const BLOCKING_THREADS: usize = 4;
 
-/// The client of the bucket that the settings name.
+/// Creates a client for the bucket configured in `settings`.
 ///
 /// # Errors
-/// `Refused` if the URL or the credentials cannot be used.
+/// Returns `Refused` if the URL or the credentials are unusable.
 pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
     let url = location::url(settings).map_err(Error::Refused)?;
     location::open(url, Role::Storage, settings)
@@ -36,10 +36,11 @@ pub fn connect(settings: &Settings) -> Result<Client<Objects>, Error> {
         .map_err(Error::Refused)
 }
 
-/// The client of a bucket that has journals of the cluster with these settings. An empty URL stands for `storageUrl`.
+/// Creates a client for a bucket that holds the cluster's journals. An empty `url` means
+/// `storageUrl`.
 ///
 /// # Errors
-/// As [`connect`].
+/// Same as [`connect`].
 pub fn connect_journal(settings: &Settings, url: &str) -> Result<Client<Objects>, Error> {
     let (url, role) = location::of_journal(url, settings).map_err(Error::Refused)?;
     location::open(url, role, settings)
@@ -47,10 +48,10 @@ pub fn connect_journal(settings: &Settings, url: &str) -> Result<Client<Objects>
         .map_err(Error::Refused)
 }
 
-/// Runs requests on the calling thread.
+/// Runs `work` to completion on a new single-threaded runtime on the calling thread.
 ///
 /// # Errors
-/// Those of `work`, and `Local` if its runtime cannot be made.
+/// Returns any error of `work`, or `Local` if the runtime cannot be created.
 pub fn run<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     let builder = builder.enable_all().thread_name("vela-bucket-io");
@@ -58,20 +59,21 @@ pub fn run<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> 
     let runtime = runtime.map_err(local)?;
     runtime.spawn(vela_system::stalls::heartbeat());
     let outcome = tokio::task::LocalSet::new().block_on(&runtime, work);
-    // A call that hangs on a network file system must not keep the process.
+    // Do not wait for blocking tasks: a call that hangs on a network file system must not keep the
+    // process alive.
     runtime.shutdown_background();
     outcome
 }
 
-/// An error of this machine.
+/// Wraps `error` as an `Error::Local`, meaning a failure on this machine rather than in the bucket.
 pub fn local(error: impl Display) -> Error {
     Error::Local(error.to_string())
 }
 
-/// Makes a call that waits for the disk.
+/// Runs a blocking disk call on the runtime's blocking thread pool.
 ///
 /// # Errors
-/// `Local`, with that of the call.
+/// Returns the call's error as `Local`.
 pub async fn blocking<T: Send + 'static, E: Display + Send + 'static>(
     call: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, Error> {

@@ -1,4 +1,4 @@
-//! From the settings to a client of the bucket.
+//! Parses the bucket URLs in the settings and builds their clients.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -29,14 +29,15 @@ static AZURE_KEYS: Keys<AzureCredential> = Keys::new();
 const FORMS: &str = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///DIRECTORY, or `offload` for the \
     bucket of Pulsar's offload settings";
 
-/// Whose endpoint, region and keys a bucket in S3 is reached with.
+/// Selects whether an S3 bucket is accessed with the endpoint, region and credentials of the main
+/// storage or of the journal.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Role {
     Storage,
     Journal,
 }
 
-/// The bucket and the prefix that the settings name.
+/// Returns the URL of the bucket and prefix configured as `storageUrl`.
 pub(crate) fn url(settings: &Settings) -> Result<Url, String> {
     match &settings.storage_url {
         None => Err(format!("--storage-url must name the backup: {FORMS}")),
@@ -44,7 +45,9 @@ pub(crate) fn url(settings: &Settings) -> Result<Url, String> {
     }
 }
 
-/// The journal's variables are for the bucket of `journalUrl`. If that is none in S3, they are for a former one.
+/// Resolves a journal's URL and the credentials to use for it. The journal's environment variables
+/// apply to the bucket of `journalUrl` or, if that is not a separate S3 bucket, to a former journal
+/// bucket.
 pub(crate) fn of_journal(text: &str, settings: &Settings) -> Result<(Url, Role), String> {
     let (storage, parse) = (url(settings)?, |text| parse("journalUrl", text, settings));
     let url = match text {
@@ -71,7 +74,7 @@ fn parse(setting: &str, text: &str, settings: &Settings) -> Result<Url, String> 
         "journalUrl" => "postgres://USER@HOST/DATABASE, ",
         _ => "",
     };
-    // The text is not repeated, since it may have a password in it.
+    // Do not include the URL text in the error, because it may contain a password.
     let mut url = Url::parse(&text)
         .map_err(|e| format!("{setting} is not a URL ({e}): give {database}{FORMS}"))?;
     let has_host = url.host_str().is_some_and(|host| !host.is_empty());
@@ -117,11 +120,13 @@ fn of_offload_settings(settings: &Settings) -> Result<String, String> {
     ))
 }
 
-/// The value of a variable without the line break that `echo` leaves at its end.
+/// Returns the value of an environment variable without the trailing line break that `echo` adds.
+/// Rejects other control characters.
 pub(crate) fn clean<'a>(name: &str, value: &'a str) -> Result<&'a str, String> {
     let value = value.trim_end_matches(['\r', '\n']);
     let is_document = name.ends_with("_CERTIFICATE") || name.ends_with("_SERVICE_ACCOUNT_KEY");
-    // The library would panic when it makes a header or a URL of it.
+    // Reject control characters, because the `object_store` crate would panic when building a
+    // header or URL from them.
     match !is_document && value.contains(char::is_control) {
         true => Err(format!(
             "{name} has a line break or another control character in it"
@@ -130,7 +135,8 @@ pub(crate) fn clean<'a>(name: &str, value: &'a str) -> Result<&'a str, String> {
     }
 }
 
-/// Gives a builder the clean values of the variables that it has read.
+/// Overrides the environment variables that `builder` has read with their values without trailing
+/// line breaks.
 fn with_clean_variables<B, K: FromStr>(
     mut builder: B,
     prefix: &str,
@@ -149,7 +155,7 @@ fn with_clean_variables<B, K: FromStr>(
     Ok(builder)
 }
 
-/// The certificates in the file that Amazon's tools trust.
+/// Loads the extra root certificates from the file named by `AWS_CA_BUNDLE`, as Amazon's tools do.
 fn ca_bundle(options: &Options) -> Vec<Certificate> {
     let (variable, path) = options.ca_bundle().unwrap_or_default();
     let read = || -> Result<_, Box<dyn std::error::Error>> {
@@ -157,11 +163,11 @@ fn ca_bundle(options: &Options) -> Vec<Certificate> {
             "" => return Ok(Vec::new()),
             path => Certificate::from_pem_bundle(&fs::read(path)?)?,
         };
-        // Certificates are parsed only when a client is made.
+        // Build a client to validate the certificates, which are parsed only at that point.
         Connector::trusting(roots.clone()).connect(&ClientOptions::new())?;
         Ok(roots)
     };
-    // The variable may be meant for another program.
+    // Only warn about an unusable bundle, because the variable may be meant for another program.
     let warn = |error| tracing::warn!(path, "{variable} is ignored: {error}");
     read().map_err(warn).unwrap_or_default()
 }
@@ -197,10 +203,11 @@ fn azure() -> Result<MicrosoftAzureBuilder, String> {
     })
 }
 
-/// Makes the directory of a `file://` URL, but not its parent: without that the path is probably wrong.
+/// Creates the directory of a `file://` bucket, but not its parent, because a missing parent
+/// probably means that the path is wrong.
 ///
 /// # Errors
-/// A text for the operator.
+/// Returns a message for the operator.
 pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String> {
     let url = url(settings)?;
     let dir = url.to_file_path().ok().filter(|_| url.scheme() == "file");
@@ -218,20 +225,22 @@ pub fn prepare(settings: &Settings, data: &std::path::Path) -> Result<(), String
     }
 }
 
-/// The objects below the prefix.
+/// Creates the client for the objects under the prefix of `url`.
 pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects, String> {
-    // Fails only if there is a provider already.
+    // Ignore the error, which only means that a crypto provider is already installed.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let fail = |error: &dyn std::fmt::Display| format!("{url} cannot be used: {error}");
     let bucket = url.host_str().unwrap_or_default();
-    // `vela_object_store::Client` repeats requests, so that the simulator sees it.
+    // Disable the library's retries. `vela_object_store::Client` retries instead, so that the
+    // simulator exercises the same logic.
     let once = RetryConfig {
         max_retries: 0,
         ..RetryConfig::default()
     };
     let prefix = Path::from_url_path(url.path()).map_err(|e| fail(&e))?;
     let (mut connector, mut unsigned) = (Connector::default(), None);
-    // The builders share no trait. The first store only says which source of credentials the library has chosen.
+    // This is a macro because the builders share no trait. The first store is built only to obtain
+    // the credential source that the library chooses.
     macro_rules! connected {
         ($builder:expr, $keys:expr) => {{
             let builder = $builder.with_retry(once);
@@ -262,7 +271,8 @@ pub(crate) fn open(url: Url, role: Role, settings: &Settings) -> Result<Objects,
             let builder = azure()?.with_container_name(bucket);
             below(&prefix, connected!(builder, AZURE_KEYS).build())
         }
-        // Below the root, because the directory may be away at the start.
+        // Root the store at `/` and use the path as a prefix, because the directory may be
+        // unavailable at startup.
         _ => below(&prefix, Ok(LocalFileSystem::new().with_fsync(true))),
     };
     let store = store.map_err(|e| fail(&e))?;

@@ -1,4 +1,5 @@
-//! [`Bucket`] over `object_store`: single attempts, which are counted, and given up when they are silent.
+//! Implements [`Bucket`] on the `object_store` crate. Each call is a single attempt, which is
+//! counted in the statistics and times out when idle.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,25 +19,30 @@ use crate::amazon::is_directory_bucket;
 use crate::blocking;
 use crate::transport::{Connector, unless_silent};
 
-/// Seconds for which a request may neither send nor receive a byte.
+/// Idle timeout in seconds: a request fails if it neither sends nor receives a byte for this long.
 const SILENCE_SECONDS: u64 = 10;
-/// Further ones for each MiB that moves unseen: through the buffers of the network, or in a call of the file system.
+/// Additional idle timeout in seconds per MiB whose progress cannot be observed, because it is in
+/// network buffers or in a file system call.
 const SECONDS_PER_MIB: u64 = 8;
-/// Bytes for which such time is given.
+/// Maximum number of bytes for which the idle timeout is extended.
 const UNSEEN_MAX: u64 = 16 << 20;
-/// The silence of a store that works through many names: for a deletion, and for a list after one has been given up.
+/// Idle timeout in seconds for requests that process many object names: deletions, and a listing
+/// after the previous one timed out.
 const BUSY_SECONDS: u64 = 60;
-/// Names in a page of a list, in S3 and Google Cloud Storage.
+/// Number of names per page of a listing in S3 and Google Cloud Storage.
 const PAGE_NAMES: u64 = 1000;
-/// Characters of an error that are kept: a server may answer with a whole page.
+/// Maximum number of characters kept from an error message, because a server may respond with a
+/// whole web page.
 const ERROR_CHARS: usize = 500;
 
-/// The status that the bucket's thread keeps and others read, and its clock.
+/// A shared handle to the bucket's status, which the bucket thread updates and other threads read.
+/// It also provides the status clock.
 #[derive(Clone, Debug)]
 pub struct Report {
     status: Arc<Mutex<Status>>,
     started: Instant,
-    /// How often any client has given up its connections to a store. Each thread has a pool, and they die together.
+    /// Number of times that any client has discarded its connections to each store. Each thread has
+    /// its own connection pool, and all pools are reset together.
     reconnects: Arc<Mutex<BTreeMap<Url, u64>>>,
 }
 
@@ -53,44 +59,46 @@ impl Report {
         (self.reconnects.lock()).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Monotonic milliseconds since it was made.
+    /// Returns the monotonic time in milliseconds since this handle was created.
     pub fn now_ms(&self) -> u64 {
         self.started.elapsed().as_millis() as u64
     }
 
-    /// Changes the status.
+    /// Applies `change` to the shared bucket status.
     pub fn change<T>(&self, change: impl FnOnce(&mut Status) -> T) -> T {
         let mut status = self.status.lock().unwrap_or_else(PoisonError::into_inner);
         status.now_ms = self.now_ms();
         change(&mut status)
     }
 
-    /// The status now.
+    /// Returns a copy of the current bucket status.
     pub fn status(&self) -> Status {
         self.change(|status| status.clone())
     }
 }
 
-/// See the module.
+/// A [`Bucket`] implementation on top of the `object_store` crate.
 #[derive(Debug)]
 pub struct Objects {
     store: Box<dyn ObjectStore>,
-    /// The same store, for uploads whose payload is not hashed for the signature.
+    /// A second client for the same store, used for uploads whose payload is not hashed for the
+    /// request signature.
     unsigned: Option<Box<dyn ObjectStore>>,
     refuses_unsigned: AtomicBool,
     connector: Connector,
     url: Url,
     report: Report,
-    /// The report's count at the last request.
+    /// The shared reconnect count as of this client's last request.
     reconnects_seen: AtomicU64,
-    /// Each upload under way has a clone.
+    /// Counts the uploads in flight, each of which holds a clone.
     uploads: Arc<()>,
     has_slow_lists: AtomicBool,
     is_versioned: AtomicBool,
     others: Option<Others>,
 }
 
-/// The settings by which the other buckets of a cluster are opened. They have secrets, so they are not shown.
+/// The settings used to open a cluster's other buckets. They contain secrets, so `Debug` omits
+/// them.
 struct Others(Box<Settings>);
 
 impl std::fmt::Debug for Others {
@@ -105,7 +113,7 @@ fn failed(error: &dyn std::error::Error) -> Error {
     Error::Failed(describe(error))
 }
 
-/// One line with an error and its causes.
+/// Formats an error and its chain of causes as a single line.
 pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     let (mut text, mut cause) = (error.to_string(), error.source());
     while let Some(it) = cause {
@@ -115,7 +123,7 @@ pub(crate) fn describe(error: &dyn std::error::Error) -> String {
         }
         cause = it.source();
     }
-    // The reason of S3 and Azure is in a document at the end.
+    // S3 and Azure report the reason in an XML document at the end of the message.
     let field = |name: &str| {
         let (_, rest) = text.split_once(&format!("<{name}>"))?;
         Some(rest.split_once('<')?.0.to_owned())
@@ -127,16 +135,18 @@ pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     words.join(" ").chars().take(ERROR_CHARS).collect()
 }
 
-/// The silence that is allowed while so many bytes move unseen.
+/// Returns the idle timeout in seconds for a request with `bytes` bytes whose progress cannot be
+/// observed.
 fn seconds_for(bytes: u64) -> u64 {
     SILENCE_SECONDS + ((SECONDS_PER_MIB * bytes.min(UNSEEN_MAX)) >> 20)
 }
 
-/// Adds the names of the files below `dir`, which is `folder` of the bucket. Names that are not UTF-8 are not ours.
+/// Recursively adds the names of the files under `dir`, which corresponds to `folder` in the
+/// bucket. Names that are not UTF-8 belong to other programs and are skipped.
 fn walk(dir: &std::path::Path, folder: &str, names: &mut Vec<String>) -> std::io::Result<()> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        // `object_store` has a `#` in the name of a file that it is writing.
+        // Skip temporary files, which `object_store` names with a `#` while writing them.
         if let Some(name) = entry.file_name().to_str().filter(|it| !it.contains('#')) {
             match entry.file_type()?.is_dir() {
                 true => walk(&entry.path(), &format!("{folder}/{name}"), names)?,
@@ -169,7 +179,7 @@ impl Objects {
         }
     }
 
-    /// Lets [`Bucket::open`] reach the other buckets of the cluster with these settings.
+    /// Stores `settings`, so that [`Bucket::open`] can open the cluster's other buckets.
     pub(crate) fn opening_by(self, settings: &Settings) -> Self {
         let others = Some(Others(settings.clone().into()));
         Self { others, ..self }
@@ -179,7 +189,8 @@ impl Objects {
         Self { unsigned, ..self }
     }
 
-    /// A bucket's policy may demand signed payloads, which shows only in a refusal.
+    /// Uploads an object without a payload hash if possible. Falls back to signed payloads if the
+    /// bucket's policy requires them, which only a rejected request reveals.
     async fn upload(
         &self,
         path: &Path,
@@ -208,24 +219,27 @@ impl Objects {
         Ok(stored)
     }
 
-    /// Whether a write has shown that the bucket keeps what is deleted.
+    /// Returns whether a write has revealed that the bucket is versioned, and therefore retains
+    /// deleted objects.
     pub fn is_versioned(&self) -> bool {
         self.is_versioned.load(Ordering::Relaxed)
     }
 
-    /// What counts its requests.
+    /// Returns the status handle in which this client's requests are counted.
     pub fn report(&self) -> Report {
         self.report.clone()
     }
 
-    /// Has its requests counted with those of another client. Clients of the same store then reconnect together.
+    /// Makes this client count its requests in another client's `report`. Clients of the same store
+    /// then also reconnect together.
     #[must_use]
     pub fn counted_in(self, report: Report) -> Self {
         Self { report, ..self }
     }
 
-    /// The names in a folder of a `file://` bucket; `None` for any other bucket. The list of `object_store` ends at the
-    /// first file whose name no object can have.
+    /// Lists a folder of a `file://` bucket directly, or returns `None` for any other bucket. The
+    /// listing of `object_store` would stop at the first file whose name is not a valid object
+    /// name.
     async fn list_directory(&self, folder: &str) -> Option<Result<Vec<String>, Error>> {
         let root = self
             .url
@@ -241,7 +255,8 @@ impl Objects {
         self.url.scheme() == "file"
     }
 
-    /// Gives a request up after so many seconds of silence. Whatever has ended its connection may have ended all.
+    /// Runs `request` with an idle timeout of `seconds`. A timeout resets all connections, because
+    /// whatever broke one connection may have broken the others.
     async fn within<T>(
         &self,
         seconds: impl Fn() -> u64,
@@ -261,7 +276,8 @@ impl Objects {
         })
     }
 
-    /// Lists a folder, or its names after one, until `found` has had `most` names.
+    /// Lists the objects in a folder, optionally only those after `after`, and stops once `found`
+    /// has received `most` names.
     async fn list_some(
         &self,
         folder: &str,
@@ -342,7 +358,8 @@ impl Bucket for Objects {
             true => PutMode::Create,
             false => PutMode::Overwrite,
         };
-        // Uploads share the link, so each drains more slowly among others.
+        // Scale the timeout by the number of concurrent uploads, because they share the link and
+        // each drains more slowly.
         let upload = Arc::clone(&self.uploads);
         let seconds = || seconds_for(bytes * (Arc::strong_count(&upload) as u64 - 1));
         let put = async {
@@ -350,7 +367,8 @@ impl Bucket for Objects {
             match self.within(seconds, async { Ok(request.await) }).await? {
                 Ok(stored) => Ok(stored.version),
                 Err(object_store::Error::AlreadyExists { source, .. }) if only_new => {
-                    // S3's 412 comes wrapped. Its 409 comes bare, and only says that another write is under way.
+                    // For S3, a 412 (object exists) arrives as a wrapped error. A 409 arrives
+                    // unwrapped and only means that another write is in progress.
                     let is_sure = self.url.scheme() != "s3" || source.is::<object_store::Error>();
                     match is_sure || self.has(name).await? {
                         true => Err(Error::Exists(name.to_owned())),
@@ -361,7 +379,8 @@ impl Bucket for Objects {
             }
         };
         let version = self.count(|it| &mut it.puts, put.await)?;
-        // Google gives every object a version.
+        // Google Cloud Storage assigns a version to every object, so there a version does not
+        // indicate a versioned bucket.
         if version.is_some_and(|it| !matches!(&*it, "" | "null")) && self.url.scheme() != "gs" {
             self.is_versioned.store(true, Ordering::Relaxed);
         }
@@ -390,7 +409,8 @@ impl Bucket for Objects {
                     self.within(|| seconds_for(unseen), body).await
                 }
                 Err(object_store::Error::NotFound { .. }) => Err(Error::Absent(name.to_owned())),
-                // The library has no kind of error for a range beyond the end, and each store has its own words.
+                // The library has no error kind for a range beyond the end of an object, and each
+                // store words it differently, so check the object's size.
                 Err(error)
                     if start.is_some() && error.to_string().to_lowercase().contains("range") =>
                 {
@@ -429,7 +449,8 @@ impl Bucket for Objects {
 
     async fn has(&self, name: &str) -> Result<bool, Error> {
         match name.rsplit_once('/') {
-            // Nothing answers in the place of a file system.
+            // A file system has no proxy that could return a false 404, so a plain read is
+            // reliable.
             _ if self.is_directory() => match self.get(name, None).await {
                 Ok(_) | Err(Error::Damaged(_)) => Ok(true),
                 Err(Error::Absent(_)) => Ok(false),
@@ -438,7 +459,8 @@ impl Bucket for Objects {
             Some((folder, _)) => {
                 let (mut has, just_before) = (false, name.strip_suffix(|_| true));
                 let mut found = |it: &str| has |= it == name;
-                // A directory bucket lists its names in no order.
+                // An S3 directory bucket lists names in no particular order, so one page is not
+                // enough.
                 let most = match self.url.host_str().is_some_and(is_directory_bucket) {
                     true => u64::MAX,
                     false => PAGE_NAMES,
@@ -451,7 +473,8 @@ impl Bucket for Objects {
                 let list = async {
                     match self.store.list_with_delimiter(None).await {
                         Ok(top) => Ok(top.objects.iter().any(|it| it.location.as_ref() == name)),
-                        // The store has answered, with a foreign name that the library cannot take.
+                        // The store responded, but with another program's object name that the
+                        // library cannot parse.
                         Err(object_store::Error::InvalidPath { .. }) => Ok(false),
                         Err(error) => Err(failed(&error)),
                     }

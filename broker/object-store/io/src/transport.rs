@@ -1,4 +1,5 @@
-//! The HTTP client under `object_store`. It reports the bytes that move, and replaces connections that may be dead.
+//! The HTTP transport for the `object_store` crate. It reports transfer progress for idle timeouts,
+//! and replaces connections that may be dead.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -16,23 +17,25 @@ use vela_net::Progress;
 
 use crate::carriers::carry;
 
-/// An upload reports its progress in steps of so many bytes.
+/// An upload reports its progress after every `STEP_BYTES` bytes.
 const STEP_BYTES: usize = 64 << 10;
-/// A pool is kept for at least this time, since a new one reads the system's certificates.
+/// Minimum lifetime of a connection pool, because creating a new one reads the system's
+/// certificates.
 pub(crate) const POOL_AGE_MIN: Duration = Duration::from_secs(1);
 
-/// Makes the HTTP clients of one store.
+/// Creates the HTTP clients for one object store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Connector {
-    /// Trusted beside the system's roots and Mozilla's, which a minimal image lacks.
+    /// Extra root certificates. They are trusted in addition to the system's roots, which a minimal
+    /// image lacks, and Mozilla's.
     roots: Vec<Certificate>,
     is_for_keys: bool,
     is_stale: Arc<AtomicBool>,
-    /// `None`: each client has its own.
+    /// The shared connection pool, or `None` if each client has its own.
     pool: Option<Pool>,
 }
 
-/// Connections, with the time at which their pool was made.
+/// A connection pool, with the time at which it was created.
 type Pool = Arc<Mutex<Option<(HttpClient, Instant)>>>;
 
 impl Connector {
@@ -43,13 +46,14 @@ impl Connector {
         }
     }
 
-    /// For clients that all have the same options, so that they can share connections.
+    /// Makes all clients share one connection pool. They must all use the same options.
     pub(crate) fn with_one_pool(self) -> Self {
         let pool = Some(Pool::default());
         Self { pool, ..self }
     }
 
-    /// For the rare requests for credentials: a client is made at its first use, and keeps no connection.
+    /// Returns a connector for the infrequent credential requests. Its client is created on first
+    /// use and keeps no idle connections.
     pub(crate) fn for_keys(&self) -> Self {
         Self {
             is_for_keys: true,
@@ -57,7 +61,7 @@ impl Connector {
         }
     }
 
-    /// Later requests take none of the present connections. Those under way go on.
+    /// Makes later requests use new connections. Requests in flight continue on the old ones.
     pub(crate) fn reconnect(&self) {
         self.is_stale.store(true, Ordering::Relaxed);
     }
@@ -74,21 +78,22 @@ impl HttpConnector for Connector {
         };
         match self.is_for_keys {
             true => transport.options = transport.options.with_pool_max_idle_per_host(0),
-            // A wrong option is to end the start.
+            // Create the pool now, so that an invalid option fails the broker's startup.
             false => drop(transport.pool()?),
         }
         Ok(HttpClient::new(transport))
     }
 }
 
-/// Spreads connections over the last good addresses of a name.
+/// A DNS resolver that spreads connections over the last successfully resolved addresses of a host.
 #[derive(Debug)]
 struct Names {
     keeps_order: bool,
 }
 
 impl Names {
-    /// The library ignores `AWS_RANDOMIZE_ADDRESSES` and its like once it is given a resolver.
+    /// Reads the `AWS_RANDOMIZE_ADDRESSES` option or its equivalent, which the library ignores once
+    /// it is given a custom resolver.
     fn of(options: &ClientOptions) -> Self {
         let spreads = options.get_config_value(&ClientConfigKey::RandomizeAddresses);
         let spreads = spreads.unwrap_or_default().to_ascii_lowercase();
@@ -149,7 +154,8 @@ impl HttpService for Transport {
         let response =
             response.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?;
         let response = response.inspect_err(|error| {
-            // That kind is an orderly close, which says nothing about the other connections.
+            // Reset the connections unless the error kind is `Request`. That kind is an orderly
+            // close, which says nothing about the other connections.
             if error.kind() != HttpErrorKind::Request {
                 self.connector.reconnect();
             }
@@ -165,27 +171,31 @@ impl HttpService for Transport {
 }
 
 tokio::task_local! {
-    /// The only way through `object_store` to the transport: lists and deletions take no options.
+    /// The current request's progress tracker. A task-local is the only way to pass it through
+    /// `object_store`, because lists and deletions take no options.
     static PROGRESS: Progress;
 }
 
-/// That of the request which is being polled; a new one outside of [`unless_silent`].
+/// Returns the progress tracker of the request being polled, or a new one outside of
+/// [`unless_silent`].
 pub(crate) fn progress() -> Progress {
     PROGRESS.try_with(Progress::clone).unwrap_or_default()
 }
 
-/// The output of `request`, or else the time for which it has neither sent nor received a byte.
+/// Runs `request` with an idle timeout. Returns its output, or the time for which it neither sent
+/// nor received a byte.
 pub(crate) fn unless_silent<T>(
     limit: impl Fn() -> Duration,
     request: impl Future<Output = T>,
 ) -> impl Future<Output = Result<T, Duration>> {
     let progress = Progress::default();
-    // Each `async fn` that passes a future on has room for it twice, which adds up to more than a thread's stack.
+    // Box the future. Each `async fn` that forwards a future reserves space for it twice, which
+    // would add up to more than a thread's stack.
     let request = Box::pin(PROGRESS.scope(progress.clone(), request));
     async move { progress.unless_silent_for(limit, request).await }
 }
 
-/// A part of an upload. The connection drops it once it is written.
+/// A chunk of an upload body that reports progress when the connection drops it after writing it.
 struct Step(Bytes, Progress);
 
 impl AsRef<[u8]> for Step {
@@ -201,7 +211,8 @@ impl Drop for Step {
 }
 
 async fn in_steps(mut body: HttpRequestBody) -> Result<HttpRequestBody, HttpError> {
-    // Plain bytes are not an object, and have no header with their length yet.
+    // Leave small bodies and plain byte bodies unchanged. A plain byte body is not an object
+    // upload, and has no Content-Length header yet.
     if body.as_bytes().is_some() || body.content_length() <= STEP_BYTES {
         return Ok(body);
     }

@@ -1,7 +1,8 @@
-//! The read cache of offloaded files and of a cluster's files.
+//! The read cache for offloaded files and for a cluster's files.
 //!
-//! Readers of one chunk share one request, and readers in order are read ahead. A scattered read fetches only its own
-//! frames. A single broker keeps the chunks on its disk; a broker of a cluster has none, and keeps them in [`Memory`].
+//! Readers of the same chunk share one request, and sequential readers get read-ahead. A random
+//! read fetches only the frames that it needs. A single broker caches chunks on its disk; a cluster
+//! broker has no disk, and caches them in [`Memory`].
 
 mod ahead;
 mod memory;
@@ -21,47 +22,50 @@ pub use self::memory::Memory;
 pub use self::slots::Slots;
 use crate::Error;
 
-/// Bytes that are worth fetching for each byte that is wanted, to save requests.
+/// To save requests, up to this many bytes may be fetched for each byte that readers need.
 const FETCHED_PER_WANTED: u64 = 3;
-/// A request for fewer bytes counts as one for so many.
+/// A read of fewer bytes than this counts as this size, to account for the fixed cost of a request.
 const REQUEST_BYTES: u64 = 32 << 10;
-/// Chunks whose demand is remembered. A full map is cleared, and their next reads fetch frames again.
+/// Maximum number of chunks whose demand is tracked. A full map is cleared, after which reads of
+/// those chunks fetch single frames again.
 const DEMANDS_MAX: usize = 1024;
 
 type Fetch = LocalBoxFuture<'static, Result<Bytes, Error>>;
 
-/// Where a cache keeps its chunks.
+/// The storage in which a read cache keeps its chunks, such as memory or a disk file.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Medium<K>: 'static {
-    /// Whether it has a chunk.
+    /// Returns whether the chunk is cached.
     fn contains(&self, key: &K) -> bool;
 
-    /// Keeps a chunk if it can, in the place of older ones.
+    /// Caches a chunk if possible, evicting older chunks.
     async fn keep(&self, key: K, bytes: Bytes);
 }
 
-/// Where a cache gets its chunks.
+/// The source from which a read cache fetches chunks.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Origin<K>: 'static {
     /// Reads a chunk from the bucket, and verifies it.
     async fn fetch_chunk(&self, key: K) -> Result<Bytes, Error>;
 
-    /// Has a task run on this thread.
+    /// Spawns a task on the current thread.
     fn spawn(&self, task: LocalBoxFuture<'static, ()>);
 }
 
-/// See the module.
+/// A cache of object chunks that deduplicates concurrent fetches and reads ahead for sequential
+/// readers.
 pub struct ReadCache<K, M> {
     medium: M,
     ahead: RefCell<ReadAhead>,
-    /// The chunks on their way into the medium. Callers bound those that a read waits for.
+    /// The chunks that are being fetched or stored. The callers limit how many of these a read can
+    /// wait for.
     loads: RefCell<FxHashMap<K, WeakShared<Fetch>>>,
     loads_max: usize,
-    /// The bytes that were wanted of chunks which are fetched only in part.
+    /// For each chunk that has been fetched only in part, the total bytes requested from it so far.
     demands: RefCell<FxHashMap<K, u64>>,
 }
 
-/// Ends a load when it is dropped.
+/// Guard that removes a chunk from the in-flight loads when dropped.
 struct Loading<K: Eq + Hash, M>(Rc<ReadCache<K, M>>, K);
 
 impl<K: Eq + Hash, M> Drop for Loading<K, M> {
@@ -71,7 +75,7 @@ impl<K: Eq + Hash, M> Drop for Loading<K, M> {
 }
 
 impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
-    /// Nothing is read ahead while `loads_max` chunks are being loaded.
+    /// Creates a cache. Read-ahead pauses while `loads_max` chunks are being loaded.
     pub fn new(medium: M, ahead: ReadAhead, loads_max: usize) -> Rc<Self> {
         Rc::new(Self {
             medium,
@@ -82,23 +86,24 @@ impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
         })
     }
 
-    /// The chunks that it has.
+    /// Returns the storage that holds the cached chunks.
     pub fn medium(&self) -> &M {
         &self.medium
     }
 
-    /// Whether a chunk is on its way.
+    /// Returns whether a chunk is currently being loaded.
     pub fn is_loading(&self, key: &K) -> bool {
         self.loads.borrow().contains_key(key)
     }
 
-    /// The readers in order.
+    /// Returns the tracker of sequential readers.
     pub fn streams(&self) -> RefMut<'_, ReadAhead> {
         self.ahead.borrow_mut()
     }
 
-    /// Chooses between a `chunk` of `len` bytes, and its `frames` that have the `wanted` bytes of a read. What is cached or
-    /// on its way comes first. Otherwise the chunk is fetched once a third of it was wanted.
+    /// Chooses whether to fetch a whole `chunk` of `len` bytes, or only the `frames` that hold the
+    /// `wanted` bytes of a read. Whichever is already cached or loading is preferred. Otherwise the
+    /// whole chunk is fetched once a third of it has been requested.
     pub fn choose(&self, (chunk, len): (K, u64), (frames, wanted): (K, u64)) -> K {
         let is_at_hand = |key: &K| self.medium.contains(key) || self.is_loading(key);
         if let Some(key) = [chunk, frames].into_iter().find(is_at_hand) {
@@ -116,20 +121,22 @@ impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
         frames
     }
 
-    /// Begins to load the first of these chunks that it lacks.
+    /// Starts loading the uncached chunks among `keys`, in order, until the limit of concurrent
+    /// loads is reached.
     pub fn read_ahead(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, keys: impl Iterator<Item = K>) {
         let keys = keys.take_while(|_| self.loads.borrow().len() < self.loads_max);
         (keys.filter(|key| !self.medium.contains(key))).for_each(|key| self.begin(origin, key));
     }
 
-    /// Has a chunk loaded whether anybody waits for it or not. Whoever needs it after an error loads it again.
+    /// Starts loading a chunk in the background, even if no reader waits for it. After an error,
+    /// the next reader that needs the chunk loads it again.
     pub fn begin(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, key: K) {
         if !self.is_loading(&key) {
             origin.spawn(Box::pin(self.load(origin, key).map(drop)));
         }
     }
 
-    /// Fetches and keeps a chunk, or joins the load that does.
+    /// Fetches and caches a chunk, or joins a load of that chunk that is already in flight.
     pub fn load(self: &Rc<Self>, origin: &Rc<impl Origin<K>>, key: K) -> Shared<Fetch> {
         self.join(&key).unwrap_or_else(|| {
             let fetch = Loading(Rc::clone(self), key).run(Rc::clone(origin));
@@ -147,7 +154,8 @@ impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> ReadCache<K, M> {
 impl<K: Copy + Eq + Hash + 'static, M: Medium<K>> Loading<K, M> {
     async fn run(self, origin: Rc<impl Origin<K>>) -> Result<Bytes, Error> {
         let bytes = origin.fetch_chunk(self.1).await?;
-        // No reader waits for a disk to take the chunk: the finished load answers meanwhile.
+        // Store the chunk in the background, so that no reader waits for a disk write. The
+        // completed load serves readers meanwhile.
         let (load, kept) = (self.0.join(&self.1), bytes.clone());
         let mut keep = Box::pin(async move {
             self.0.medium.keep(self.1, kept).await;

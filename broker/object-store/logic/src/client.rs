@@ -1,4 +1,4 @@
-//! Requests with retries and checksums.
+//! A bucket client that adds retries and checksum verification.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,36 +12,39 @@ use crate::format::{self, Run};
 use crate::object::{self, Chunk, DATA, FRAME_BYTES, OBJECT_BYTES, ObjectId, stored_len};
 use crate::{Bucket, Error};
 
-/// The pauses between the attempts at a request, milliseconds.
+/// The backoff before each retry of a request, in milliseconds.
 const PAUSES_MS: [u64; 3] = [100, 400, 1600];
-/// Objects that a download has under way.
+/// Maximum number of objects that one download fetches concurrently.
 const DOWNLOADS_MAX: usize = 8;
 const POINTS: &str = "points";
 
-/// The name of a restore point. The order is that in which they were made, whatever the clocks said.
+/// The id of a restore point, which forms its object name. Ids sort in creation order, regardless
+/// of the clocks.
 #[derive(Copy, Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct PointId {
-    /// The number of the writer.
+    /// The generation of the writer that made the restore point.
     pub generation: u64,
-    /// The point's number among those of its writer.
+    /// The restore point's sequence number within its writer's generation.
     pub number: u64,
-    /// The point has all that was confirmed by this time, milliseconds since 1970.
+    /// The restore point contains all data confirmed by this time, in milliseconds since the Unix
+    /// epoch.
     pub wall_ms: u64,
 }
 
 impl PointId {
-    /// The newest of `points`, which are in order, or the last one whose time is not after `at`.
+    /// Returns the newest of the sorted `points`, or the newest one at or before time `at`.
     ///
     /// # Errors
-    /// `Refused` if there is none.
+    /// Returns `Refused` if there is no such restore point.
     pub fn choose(points: &[Self], at: Option<u64>) -> Result<Self, Error> {
         let is_early = |it: &Self| at.is_none_or(|at| it.wall_ms <= at);
         let too_early = "no restore point is as old as that time: `vela restore --list` shows them";
         (points.iter().copied().rfind(is_early)).ok_or_else(|| Error::Refused(too_early.into()))
     }
 
-    /// How many of the oldest `points` a retention that begins at `since_ms` does not need. The last point before that
-    /// time stays: it is the state at the beginning.
+    /// Returns how many of the oldest `points` are expired for a retention period that starts at
+    /// `since_ms`. The last point before that time is kept, because it holds the state at the start
+    /// of the period.
     pub fn expired(points: &[Self], since_ms: u64) -> usize {
         let earlier = points.iter().take_while(|it| it.wall_ms <= since_ms);
         earlier.count().saturating_sub(1)
@@ -66,15 +69,17 @@ impl fmt::Display for PointId {
     }
 }
 
-/// A bucket whose requests are repeated with back-off, and whose answers are verified.
+/// Wraps a bucket to retry requests with backoff and to verify the checksums of responses.
 #[derive(Debug)]
 pub struct Client<B>(pub B);
 
 impl<B: Bucket> Client<B> {
-    /// Makes a request until it has an answer or the pauses are used up. Every request of ours may be repeated.
+    /// Runs `request`, retrying with backoff until it gets a definite response or the retries are
+    /// exhausted. All of Vela's requests are safe to repeat.
     ///
     /// # Errors
-    /// That of the last attempt. `Damaged` only if two attempts say so, since bytes are also damaged on their way.
+    /// Returns the error of the last attempt. `Damaged` is returned only if two attempts report it,
+    /// because data can also be corrupted in transit.
     pub async fn retry<T>(
         &self,
         mut request: impl AsyncFnMut() -> Result<T, Error>,
@@ -100,10 +105,11 @@ impl<B: Bucket> Client<B> {
         }
     }
 
-    /// One attempt to read an object, or a range of it.
+    /// Makes a single attempt to read an object, or a range of it.
     ///
     /// # Errors
-    /// `Absent` only if a list lacks the object too, since a proxy answers 404 while its store is away.
+    /// Returns `Absent` only if a listing also lacks the object, because a proxy may return 404
+    /// while its store is unavailable.
     pub async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error> {
         let outcome = self.0.get(name, range).await;
         match matches!(outcome, Err(Error::Absent(_))) && self.0.has(name).await? {
@@ -114,10 +120,10 @@ impl<B: Bucket> Client<B> {
         }
     }
 
-    /// The verified frames of a chunk, and their content.
+    /// Reads and verifies a chunk. Returns its stored frames, including checksums, and its content.
     ///
     /// # Errors
-    /// That of the last attempt, as with all requests.
+    /// Returns the error of the last attempt, like all requests.
     pub async fn chunk(&self, chunk: Chunk) -> Result<(Bytes, Bytes), Error> {
         let name = chunk.object.to_string();
         self.retry(async || {
@@ -128,10 +134,10 @@ impl<B: Bucket> Client<B> {
         .await
     }
 
-    /// Hands the content of runs to `take`, in order.
+    /// Downloads the objects of `runs` and passes their content to `take`, in order.
     ///
     /// # Errors
-    /// Those of the requests and of `take`.
+    /// Fails if a request or `take` fails.
     pub async fn download(
         &self,
         runs: &[Run],
@@ -145,10 +151,10 @@ impl<B: Bucket> Client<B> {
         Ok(())
     }
 
-    /// The message in a run.
+    /// Downloads the objects of `run` and decodes their content as a protobuf message.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails or the content is damaged.
     pub async fn load<M: Message + Default>(&self, run: Run) -> Result<M, Error> {
         let mut content = Vec::new();
         let append = |part: Bytes| {
@@ -160,10 +166,10 @@ impl<B: Bucket> Client<B> {
         format::parse(&first.unwrap_or_default(), content.into())
     }
 
-    /// Stores a data object with this content.
+    /// Adds checksums to `content` and stores it as a data object.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if the request fails.
     pub async fn put_object(&self, id: ObjectId, content: Bytes) -> Result<(), Error> {
         let name = id.to_string();
         let stored = object::encode(&name, &content);
@@ -171,19 +177,19 @@ impl<B: Bucket> Client<B> {
         self.put_frames(&name, stored).await
     }
 
-    /// Stores an object whose bytes have their checksums already.
+    /// Stores an object whose bytes already include the frame checksums.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if the request fails.
     pub async fn put_frames(&self, name: &str, stored: Bytes) -> Result<(), Error> {
         self.retry(async || self.0.put(name, stored.clone(), false).await)
             .await
     }
 
-    /// Stores the objects of a run.
+    /// Splits `content` into the objects of `run` and stores them.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails.
     pub async fn put_run(&self, run: Run, mut content: Bytes) -> Result<(), Error> {
         for chunk in run.objects() {
             let part = content.split_to(content.len().min(OBJECT_BYTES as usize));
@@ -192,10 +198,11 @@ impl<B: Bucket> Client<B> {
         Ok(())
     }
 
-    /// Stores a message by itself. With `only_new`, `Exists` if the name is taken.
+    /// Stores a protobuf message with checksums as a single object. With `only_new`, returns
+    /// `Exists` if the name is taken.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if the request fails.
     pub async fn put_sealed(
         &self,
         name: &str,
@@ -207,16 +214,17 @@ impl<B: Bucket> Client<B> {
             .await
     }
 
-    /// A message from [`Self::put_sealed`].
+    /// Reads and verifies a message stored by [`Self::put_sealed`].
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails or the object is damaged.
     pub async fn get_sealed<M: Message + Default>(&self, name: &str) -> Result<M, Error> {
         self.retry(async || format::unseal(name, &self.sealed_bytes(name).await?))
             .await
     }
 
-    /// An object above [`crate::WHOLE_MAX`] needs a range. Its length is taken from its verified first frame.
+    /// Reads a whole single-message object. One larger than [`crate::WHOLE_MAX`] needs a range
+    /// request, whose length is taken from the object's verified first frame.
     async fn sealed_bytes(&self, name: &str) -> Result<Bytes, Error> {
         match self.get(name, None).await {
             Err(Error::Damaged(_)) => {}
@@ -228,10 +236,10 @@ impl<B: Bucket> Client<B> {
         self.get(name, Some(0..len)).await
     }
 
-    /// All restore points, oldest first.
+    /// Lists all restore points, oldest first.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails.
     pub async fn points(&self) -> Result<Vec<PointId>, Error> {
         let mut points = BTreeSet::new();
         let mut found = |name: &str| points.extend(PointId::parse(name));
@@ -240,10 +248,10 @@ impl<B: Bucket> Client<B> {
         Ok(points.into_iter().collect())
     }
 
-    /// The restore points after this one, oldest first.
+    /// Lists the restore points after `id`, oldest first.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails.
     pub async fn points_after(&self, id: PointId) -> Result<Vec<PointId>, Error> {
         let (after, mut points) = (id.to_string(), BTreeSet::new());
         let mut found = |name: &str| points.extend(PointId::parse(name).filter(|it| *it > id));
@@ -252,10 +260,10 @@ impl<B: Bucket> Client<B> {
         Ok(points.into_iter().collect())
     }
 
-    /// The objects of these runs that the bucket does not list.
+    /// Returns the objects of `runs` that are missing from the bucket's listing.
     ///
     /// # Errors
-    /// Those of the requests.
+    /// Fails if a request fails.
     pub async fn missing(
         &self,
         runs: impl Iterator<Item = Run>,

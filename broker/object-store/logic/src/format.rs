@@ -1,4 +1,4 @@
-//! What backups and clusters store alike.
+//! Storage formats shared by backups and clusters.
 
 use std::ops::Range;
 
@@ -8,19 +8,19 @@ use prost::Message;
 use crate::Error;
 use crate::object::{self, Chunk, OBJECT_BYTES, ObjectId};
 
-/// The object that marks a prefix as a cluster's.
+/// The name of the object that marks a prefix as belonging to a cluster.
 pub const CLUSTER: &str = "cluster";
 
-/// Bytes that are stored in objects with consecutive numbers.
+/// A run of data objects with consecutive serial numbers, which together store one byte sequence.
 #[derive(Copy, Clone, Eq, PartialEq, Message)]
 pub struct Run {
-    /// The writer of the objects.
+    /// The generation of the writer that stored the objects.
     #[prost(uint64, tag = "1")]
     pub generation: u64,
-    /// The serial number of the first.
+    /// The serial number of the first object.
     #[prost(uint64, tag = "2")]
     pub first: u64,
-    /// Bytes of content in all of them.
+    /// Total content size of all objects in the run, in bytes.
     #[prost(uint64, tag = "3")]
     pub bytes: u64,
 }
@@ -31,7 +31,7 @@ impl Run {
         self.first..self.first + self.bytes.div_ceil(OBJECT_BYTES)
     }
 
-    /// Each object, whole.
+    /// Iterates over the run's objects, each as a chunk that covers the whole object.
     pub fn objects(self) -> impl Iterator<Item = Chunk> {
         self.serials().map(move |serial| Chunk {
             object: ObjectId {
@@ -44,20 +44,20 @@ impl Run {
     }
 }
 
-/// The bytes of a message that is stored by itself under `name`, with checksums.
+/// Encodes a protobuf message, with checksums, for storing as the single object `name`.
 pub fn seal(name: &str, message: &impl Message) -> Bytes {
     object::encode(name, &message.encode_length_delimited_to_vec())
 }
 
-/// The message in bytes from [`seal`].
+/// Verifies and decodes a message encoded by [`seal`].
 ///
 /// # Errors
-/// `Damaged` if they are any other bytes.
+/// Returns `Damaged` if the bytes were not produced by `seal` for this `name`.
 pub fn unseal<M: Message + Default>(name: &str, stored: &[u8]) -> Result<M, Error> {
     parse(name, object::decode(name, 0, stored)?)
 }
 
-/// The length of the bytes from [`seal`] that begin with this frame.
+/// Returns the total length of an object encoded by [`seal`], given its first frame.
 pub(crate) fn sealed_len(name: &str, first_frame: &[u8]) -> Result<u64, Error> {
     let len = prost::decode_length_delimiter(object::decode(name, 0, first_frame)?);
     match len {

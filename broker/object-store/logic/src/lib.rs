@@ -1,6 +1,7 @@
-//! The object layer of backups and clusters: the [`Bucket`] trait, checksums, retries and the read cache.
+//! The object storage layer for backups and clusters: the [`Bucket`] trait, checksums, retries and
+//! the read cache.
 //!
-//! This crate has no IO and no clock. `vela-s3` and the simulator implement the trait.
+//! This crate has no IO and no clock. `vela-object-store-io` and the simulator implement the trait.
 //!
 //! This crate is internal: any release may change its API.
 
@@ -21,45 +22,48 @@ pub use self::cache::{ReadAhead, Slots};
 pub use self::client::{Client, PointId};
 pub use self::status::{DatabaseStatus, Requests, Status};
 
-/// Ledger ids that a restore leaves out: a broker may have used some after it last reached the bucket.
+/// Number of ledger ids that a restore skips, because the broker may have assigned more ids after
+/// it last reached the bucket.
 pub const LEDGER_MARGIN: u64 = 1 << 26;
-/// The most bytes that a read without a range returns, so that a foreign object cannot exhaust the memory.
+/// Maximum size in bytes of a read without a range, so that an unexpectedly large object cannot
+/// exhaust memory.
 pub const WHOLE_MAX: u64 = 64 << 10;
 
-/// Why a request or a procedure failed.
+/// An error from a bucket request, or from a backup or cluster operation that uses the bucket.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Error {
     /// The bucket has no object of this name.
     #[error("the bucket has no object {0}")]
     Absent(String),
-    /// The object that was to be created exists.
+    /// The object to create already exists.
     #[error("the bucket has an object {0} already")]
     Exists(String),
     /// A request has failed. It may have taken effect, or may still do so.
     #[error("a request to the bucket failed: {0}")]
     Failed(String),
-    /// The same for a database, with what is known of its servers.
+    /// A request to a database has failed, and may or may not take effect. `Contact` says whether
+    /// any server responded.
     #[error("a request to the database failed: {1}")]
     Database(Contact, String),
-    /// The bytes of this object are not those that were written.
+    /// The object's bytes do not match its checksums.
     #[error("object {0} of the bucket does not match its checksum")]
     Damaged(String),
     /// The data directory cannot be read or written.
     #[error("{0}")]
     Local(String),
-    /// This process must not write to the bucket. The text says why, and what to do.
+    /// This process must not write to the bucket. The message gives the reason and the remedy.
     #[error("{0}")]
     Refused(String),
 }
 
-/// How far a failed request got with a database. With several servers, the greatest value counts.
+/// How far a failed database request got. With several servers, the greatest value applies.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Contact {
-    /// No server that has the database has answered.
+    /// No server that hosts the database responded.
     Unreachable,
-    /// A server has answered, but could not do the request.
+    /// A server responded, but could not execute the request.
     Answered,
-    /// A server has refused the login. That says nothing about its data.
+    /// A server rejected the login, which says nothing about its data.
     LoginRefused,
 }
 
@@ -70,7 +74,7 @@ impl Error {
         matches!(self, Self::Failed(_) | Self::Database(..))
     }
 
-    /// Whether a server of the database is there, so that its data may be too.
+    /// Returns whether a database server responded, in which case its data may still exist.
     #[must_use]
     pub fn is_answered(&self) -> bool {
         matches!(
@@ -80,26 +84,30 @@ impl Error {
     }
 }
 
-/// The time.
+/// A source of time, which the simulator can replace.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Clock {
-    /// Monotonic milliseconds.
+    /// Returns the monotonic time in milliseconds.
     fn now_ms(&self) -> u64;
 
-    /// Milliseconds since 1970. No safety depends on them.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. No safety property depends
+    /// on it.
     fn wall_ms(&self) -> u64;
 
-    /// Returns after this time.
+    /// Sleeps for `ms` milliseconds.
     async fn sleep(&self, ms: u64);
 }
 
-/// Single attempts at requests to a store with strong consistency. Each ends once it has been silent for a bounded time.
+/// A strongly consistent object store. Each method makes a single attempt, which fails after a
+/// bounded idle timeout.
 #[allow(async_fn_in_trait)] // The futures stay on the thread that runs them.
 pub trait Bucket: Clock {
-    /// Stores an object whole or not at all. With `only_new`, `Exists` if there is one of that name.
+    /// Stores an object atomically. With `only_new`, returns `Exists` if an object of that name
+    /// exists.
     async fn put(&self, name: &str, data: Bytes, only_new: bool) -> Result<(), Error>;
 
-    /// The same for an object whose bytes are in pieces. A store that can send them as they are saves a copy.
+    /// Like `put`, for an object given as several buffers. A store that can send them directly
+    /// avoids a copy.
     async fn put_pieces(&self, name: &str, pieces: &[Bytes], only_new: bool) -> Result<(), Error> {
         let data = match pieces {
             [only] => only.clone(),
@@ -108,18 +116,20 @@ pub trait Bucket: Clock {
         self.put(name, data, only_new).await
     }
 
-    /// Creates an object for which receipts wait. A store that can go back in time or lose its durability checks both in
-    /// the same step: `Refused` if it lacks one of the consecutive objects `earlier`, or is not fit for another reason.
+    /// Creates a journal object on which send receipts depend. A store that can roll back or lose
+    /// durability checks for both in the same step: it returns `Refused` if any of the consecutive
+    /// objects `earlier` is missing, or if it is otherwise unsafe to use.
     async fn append(&self, name: &str, pieces: &[Bytes], _earlier: &[String]) -> Result<(), Error> {
         self.put_pieces(name, pieces, true).await
     }
 
-    /// An object, or a range of it. `Absent` may come from a proxy whose store is away: see [`Client::get`].
-    /// Without a range, an object above [`WHOLE_MAX`] may be reported as `Damaged`.
+    /// Reads an object, or a range of it. `Absent` may come from a proxy whose store is
+    /// unavailable; see [`Client::get`]. Without a range, an object larger than [`WHOLE_MAX`] may
+    /// be reported as `Damaged`.
     async fn get(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes, Error>;
 
-    /// The first objects from the name `first` to `last`, in order, until they have about `bytes_max`. A store that has
-    /// no such request returns none.
+    /// Reads the objects named from `first` to `last` in order, up to about `bytes_max` bytes in
+    /// total. A store without such a request returns no objects.
     async fn get_range(
         &self,
         _first: &str,
@@ -132,7 +142,8 @@ pub trait Bucket: Clock {
     /// Calls `found` with the name of each object in a folder, in any order.
     async fn list(&self, folder: &str, found: &mut dyn FnMut(&str)) -> Result<(), Error>;
 
-    /// The same, but the names up to `after` may be left out. A versioned bucket then skips their delete markers.
+    /// Like `list`, but may omit the names up to `after`. A versioned bucket can then skip their
+    /// delete markers.
     async fn list_after(
         &self,
         folder: &str,
@@ -142,17 +153,18 @@ pub trait Bucket: Clock {
         self.list(folder, found).await
     }
 
-    /// Whether the store lists an object. Unlike a 404, "no" is a successful answer here.
+    /// Returns whether the store's listing contains an object. Unlike a 404, a negative result here
+    /// comes from a successful response.
     async fn has(&self, name: &str) -> Result<bool, Error> {
         let (folder, mut has) = (name.rsplit_once('/').unwrap_or_default().0, false);
         self.list(folder, &mut |it| has |= it == name).await?;
         Ok(has)
     }
 
-    /// Deletes objects. One that does not exist is no error.
+    /// Deletes objects. A missing object is not an error.
     async fn delete(&self, names: &[String]) -> Result<(), Error>;
 
-    /// Deletes the objects of a folder whose names come before this one.
+    /// Deletes the objects in `folder` whose names sort before `before`.
     async fn delete_range(&self, folder: &str, before: &str) -> Result<(), Error> {
         let mut names = Vec::new();
         let mut found = |name: &str| names.extend((name < before).then(|| name.to_owned()));
@@ -163,11 +175,11 @@ pub trait Bucket: Clock {
         }
     }
 
-    /// Another store of a cluster's journals, by its URL without a password. The empty URL is `storageUrl`. It makes no
-    /// request.
+    /// Opens another store that holds a cluster's journals, given its URL without a password. An
+    /// empty URL means `storageUrl`. Sends no request.
     ///
     /// # Errors
-    /// `Refused` if this process cannot use such a store.
+    /// Returns `Refused` if this process cannot use such a store.
     fn open(&self, url: &str) -> Result<Self, Error>
     where
         Self: Sized,
@@ -175,17 +187,18 @@ pub trait Bucket: Clock {
         Err(Error::Refused(format!("cannot open the store {url:?}")))
     }
 
-    /// The URL that the database at `url` has if it has moved to this process's own address. `None` if there is no other address.
+    /// Returns the URL that the database at `url` would have if it had moved to the address
+    /// configured for this process. Returns `None` if there is no different address.
     fn relocated(&self, _url: &str) -> Option<String> {
         None
     }
 
-    /// Has later requests made on new connections.
+    /// Makes later requests use new connections.
     fn reconnect(&self) {}
 
-    /// An answer did not match its checksum.
+    /// Records that a response did not match its checksum.
     fn note_damage(&self) {}
 
-    /// Changes what the broker reports of its bucket.
+    /// Applies `change` to the bucket status that the broker reports.
     fn change_status(&self, _change: impl FnOnce(&mut Status)) {}
 }

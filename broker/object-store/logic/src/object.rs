@@ -1,7 +1,8 @@
-//! The names and the bytes of objects.
+//! The naming and encoding of data objects.
 //!
-//! An object is a sequence of frames: 64 KiB of content, less in the last one, and a CRC-32C. The checksum starts from
-//! the object's name and the frame's number, so a range can be verified by itself, and no other bytes pass for it.
+//! An object is a sequence of frames, each with 64 KiB of content (less in the last frame) and a
+//! CRC-32C. The checksum is seeded with the object's name and the frame's number, so a range can be
+//! verified on its own, and data from another object or offset fails verification.
 
 use std::fmt;
 use std::ops::Range;
@@ -10,29 +11,29 @@ use bytes::Bytes;
 
 use crate::Error;
 
-/// Bytes of content in a frame.
+/// Content size of a checksummed frame, in bytes.
 pub const FRAME_BYTES: u64 = 64 << 10;
-/// Bytes of content in a data object; the last one of a run may have fewer.
+/// Content size of a data object, in bytes. The last object of a run may be smaller.
 pub const OBJECT_BYTES: u64 = 4 << 20;
-/// Bytes of content that a read of an offloaded file fetches and caches together.
+/// Size in bytes of a chunk, which is the unit in which offloaded files are fetched and cached.
 pub const CHUNK_BYTES: u64 = 1 << 20;
 const CRC_LEN: usize = 4;
-/// A shorter piece of content is cheaper to copy than to send by itself.
+/// Buffers shorter than this many bytes are cheaper to copy than to send separately.
 const PIECE_BYTES_MIN: usize = 8 << 10;
 /// The folder of the data objects.
 pub const DATA: &str = "data";
 
-/// A data object.
+/// The id of a data object, which forms its name in the bucket.
 #[derive(Copy, Clone, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct ObjectId {
-    /// The number of the writer.
+    /// The generation of the writer that stored the object.
     pub generation: u64,
-    /// The object's number among those of its writer.
+    /// The object's sequence number within its writer's generation.
     pub serial: u64,
 }
 
 impl ObjectId {
-    /// The object that has this name; `None` for any other name.
+    /// Parses a data object's name. Returns `None` for any other name.
     pub fn parse(name: &str) -> Option<Self> {
         let (generation, serial) = name.strip_prefix("data/")?.split_once('-')?;
         let id = Self {
@@ -49,24 +50,24 @@ impl fmt::Display for ObjectId {
     }
 }
 
-/// Whole frames of a data object.
+/// A range of whole frames within a data object.
 #[derive(Copy, Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Chunk {
-    /// The object.
+    /// The object that contains the chunk.
     pub object: ObjectId,
-    /// Bytes of content before the first frame.
+    /// Offset of the chunk within the object's content, in bytes.
     pub start: u64,
-    /// Bytes of content.
+    /// Content length of the chunk, in bytes.
     pub len: u64,
 }
 
 impl Chunk {
-    /// Where the frames are in the object.
+    /// Returns the byte range of the chunk's frames in the stored object, including checksums.
     pub fn stored(&self) -> Range<u64> {
         stored_len(self.start)..stored_len(self.start + self.len)
     }
 
-    /// The frames that have `range` of the chunk's content.
+    /// Returns the smallest sub-chunk of whole frames that covers `range` of this chunk's content.
     pub fn around(&self, range: &Range<u64>) -> Self {
         let skip = range.start / FRAME_BYTES * FRAME_BYTES;
         Self {
@@ -76,10 +77,10 @@ impl Chunk {
         }
     }
 
-    /// The content of the frames.
+    /// Verifies the chunk's `stored` frames and returns their content.
     ///
     /// # Errors
-    /// `Damaged` if these bytes are not the frames.
+    /// Returns `Damaged` if a checksum or the length does not match.
     pub fn decode(&self, stored: &[u8]) -> Result<Bytes, Error> {
         let name = self.object.to_string();
         let content = decode(&name, self.start / FRAME_BYTES, stored)?;
@@ -90,7 +91,7 @@ impl Chunk {
     }
 }
 
-/// Bytes of the frames with so much content.
+/// Returns the stored size in bytes of `content` bytes of content, including the frame checksums.
 pub const fn stored_len(content: u64) -> u64 {
     content + content.div_ceil(FRAME_BYTES) * CRC_LEN as u64
 }
@@ -103,14 +104,15 @@ fn checksum(name: &str, frame: u64, content: &[u8]) -> [u8; CRC_LEN] {
     crc32c::crc32c_append(seed(name, frame), content).to_le_bytes()
 }
 
-/// The frames of an object with this name and content.
+/// Encodes `content` as the checksummed frames of the object `name`.
 pub fn encode(name: &str, content: &[u8]) -> Bytes {
     let mut stored = Vec::with_capacity(stored_len(content.len() as u64) as usize);
     append_frames(name, content, &mut stored);
     stored.into()
 }
 
-/// Cuts bytes that are in pieces into groups of `len` bytes, and a shorter last one. It copies none.
+/// Regroups a sequence of buffers into groups of `len` bytes each, the last of which may be
+/// shorter. No data is copied.
 pub fn split(
     pieces: impl IntoIterator<Item = Bytes>,
     len: usize,
@@ -132,7 +134,8 @@ pub fn split(
     })
 }
 
-/// The bytes of [`encode`] in pieces, which share the memory of the content's long pieces.
+/// Like [`encode`], but returns the frames as several buffers, and shares the memory of long input
+/// buffers instead of copying them.
 pub fn encode_pieces(name: &str, content: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
     let (mut stored, mut short) = (Vec::new(), Vec::new());
     for (frame, pieces) in (0..).zip(split(content, FRAME_BYTES as usize)) {
@@ -151,7 +154,8 @@ pub fn encode_pieces(name: &str, content: impl IntoIterator<Item = Bytes>) -> Ve
     stored
 }
 
-/// Continues an object of which `stored` has whole frames.
+/// Encodes `content` as further frames of an object and appends them to `stored`, which must hold
+/// only full frames.
 pub fn append_frames(name: &str, content: &[u8], stored: &mut Vec<u8>) {
     let first = stored.len() as u64 / stored_len(FRAME_BYTES);
     for (frame, part) in (first..).zip(content.chunks(FRAME_BYTES as usize)) {
@@ -160,10 +164,10 @@ pub fn append_frames(name: &str, content: &[u8], stored: &mut Vec<u8>) {
     }
 }
 
-/// The content of frames of an object, from number `first` on.
+/// Verifies the frames of an object, starting with frame number `first`, and returns their content.
 ///
 /// # Errors
-/// `Damaged` if there is none, or one does not match its checksum.
+/// Returns `Damaged` if there is no frame, or a frame does not match its checksum.
 pub fn decode(name: &str, first: u64, stored: &[u8]) -> Result<Bytes, Error> {
     let mut content = Vec::with_capacity(stored.len());
     for (frame, bytes) in (first..).zip(stored.chunks(FRAME_BYTES as usize + CRC_LEN)) {

@@ -1,8 +1,9 @@
-//! Reads files that are stored as objects, whatever is lost of them, for the commands that check, repair or copy.
+//! Reads files that are stored as objects while tolerating lost or damaged objects, for the
+//! commands that check, repair or copy.
 //!
-//! A bad frame is passed on, since the records in it have their own
-//! checksums, and a lost one reads as zeros. Reading ahead is part of a read that has to wait anyway, so no request is
-//! under way between two calls.
+//! A damaged frame is returned unchanged, because the records in it have their own checksums, and a
+//! lost frame reads as zeros. Read-ahead happens only as part of a read that must wait anyway, so
+//! no request is in flight between calls.
 
 mod losses;
 #[cfg(test)]
@@ -21,19 +22,19 @@ use crate::cache::{Memory, ReadAhead};
 use crate::object::{self, CHUNK_BYTES, FRAME_BYTES, stored_len};
 use crate::{Bucket, Client, Error};
 
-/// Requests that one read has under way, each for at most a chunk.
+/// Maximum number of concurrent requests for one read. Each request fetches at most one chunk.
 const REQUESTS_MAX: usize = 24;
 
-/// An object that holds a part of a file.
+/// An object that holds one part of a file.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Part {
-    /// Its name.
+    /// The object's name.
     pub name: String,
-    /// Bytes of its content.
+    /// The object's content size, in bytes.
     pub len: u64,
 }
 
-/// What is known of a frame.
+/// The known integrity of an object's frame.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum State {
     Unread,
@@ -55,9 +56,9 @@ impl State {
 #[derive(Clone, Copy)]
 struct Frame<'a> {
     part: &'a Part,
-    /// Its number in the part.
+    /// The frame's index within its object.
     number: u64,
-    /// Where its content begins in the file.
+    /// The offset of the frame's content in the file.
     offset: u64,
 }
 
@@ -66,12 +67,12 @@ impl Frame<'_> {
         (self.part.name.clone(), self.number)
     }
 
-    /// Its content in the part.
+    /// Returns the range of the frame's content within its object.
     fn content(&self) -> Range<u64> {
         self.number * FRAME_BYTES..self.part.len.min((self.number + 1) * FRAME_BYTES)
     }
 
-    /// What is left of its content, given its `stored` bytes.
+    /// Verifies the frame's `stored` bytes, and returns its integrity and whatever content remains.
     fn salvage(&self, stored: &[u8]) -> (State, Bytes) {
         let len = (self.content().end - self.content().start) as usize;
         match object::decode(&self.part.name, self.number, stored) {
@@ -84,7 +85,7 @@ impl Frame<'_> {
     }
 }
 
-/// The frames that have a range of the file that consists of these parts.
+/// Returns the frames that cover `range` of the file made up of `parts`.
 fn frames<'a>(parts: impl IntoIterator<Item = &'a Part>, range: Range<u64>) -> Vec<Frame<'a>> {
     let (mut frames, mut start) = (Vec::new(), 0);
     for part in parts {
@@ -100,7 +101,8 @@ fn frames<'a>(parts: impl IntoIterator<Item = &'a Part>, range: Range<u64>) -> V
     frames
 }
 
-/// See the module. Beside its cache it keeps a byte for each frame of the objects that it has read.
+/// A damage-tolerant reader of files stored as objects. Besides its cache, it keeps one byte of
+/// state per frame of each object read.
 #[derive(Debug)]
 pub struct Reader {
     cache: Memory<(String, u64)>,
@@ -109,7 +111,7 @@ pub struct Reader {
 }
 
 impl Reader {
-    /// With so many bytes of memory for what it has read.
+    /// Creates a reader with a cache of `cache_bytes` bytes.
     pub fn new(cache_bytes: usize) -> Self {
         Self {
             cache: Memory::new(cache_bytes),
@@ -118,11 +120,12 @@ impl Reader {
         }
     }
 
-    /// A range of the file that consists of `parts`, less at its end, and the first confirmed loss in it: `Absent` or
-    /// `Damaged`. Reading ahead may continue in the `following` parts.
+    /// Reads a range of the file made up of `parts`, or less at the end of the file. Also returns
+    /// the first confirmed loss in the range (`Absent` or `Damaged`). Read-ahead may extend into
+    /// the `following` parts.
     ///
     /// # Errors
-    /// If a request fails.
+    /// Fails if a request fails.
     pub async fn read(
         &self,
         client: &Client<impl Bucket>,
@@ -165,10 +168,11 @@ impl Reader {
         Ok((content.into(), loss))
     }
 
-    /// The loss of each part that has any. Only the frames are fetched that no read has seen.
+    /// Verifies `parts`, and returns an error for each part that is missing or damaged. Only frames
+    /// that no earlier read has checked are fetched.
     ///
     /// # Errors
-    /// If a request fails.
+    /// Fails if a request fails.
     pub async fn verify(
         &self,
         client: &Client<impl Bucket>,
@@ -201,7 +205,7 @@ impl Reader {
         }
     }
 
-    /// Fetches frames, which are in order, and gives each to the cache and to `take`.
+    /// Fetches `frames`, which must be in order, and passes each to the cache and to `take`.
     async fn load(
         &self,
         client: &Client<impl Bucket>,
@@ -226,7 +230,8 @@ impl Reader {
     }
 }
 
-/// What is left of consecutive frames of one object. Damage counts only if the last two answers agree on it.
+/// Fetches consecutive frames of one object, and returns the integrity and remaining content of
+/// each. Damage is accepted only if the last two responses agree.
 async fn fetch(
     client: &Client<impl Bucket>,
     run: &[Frame<'_>],
@@ -239,7 +244,7 @@ async fn fetch(
     let (mut found, mut is_repeated) = (Vec::new(), false);
     let attempt = async || {
         let stored = match client.get(name, Some(range.clone())).await {
-            // The object ends before the range.
+            // The object ends before the requested range, so treat its frames as empty.
             Err(Error::Damaged(_)) => Bytes::new(),
             stored => stored?,
         };
@@ -259,7 +264,8 @@ async fn fetch(
             return Err(Error::Failed(format!("the answers about {name} differ")));
         }
         Err(Error::Absent(_)) => State::Absent,
-        // A store fails a range that begins after the end of its object.
+        // Stores reject a range that starts beyond the end of the object, so check whether the
+        // object is truncated.
         Err(error) => match size(client, name, range.end).await {
             Ok(size) if size <= range.start => State::Damaged,
             _ => return Err(error),
@@ -268,7 +274,9 @@ async fn fetch(
     Ok(vec![(state, Bytes::new()); run.len()])
 }
 
-/// The size of an object, or at least `most`. An empty one has no range, and a large one is not given without one.
+/// Returns the stored size of an object, or a value of at least `most` if it is that large. Needs
+/// up to two requests, because an empty object cannot be read with a range and a large one cannot
+/// be read without one.
 async fn size(client: &Client<impl Bucket>, name: &str, most: u64) -> Result<u64, Error> {
     let stored = match client.get(name, None).await {
         Err(Error::Damaged(_)) => client.get(name, Some(0..most)).await,
@@ -277,10 +285,11 @@ async fn size(client: &Client<impl Bucket>, name: &str, most: u64) -> Result<u64
     Ok(stored?.len() as u64)
 }
 
-/// Bytes of content in an object that has at most so many; `None` if it is absent. The object is downloaded.
+/// Downloads an object with at most `most` bytes of content, and returns its content size, or
+/// `None` if it is missing.
 ///
 /// # Errors
-/// If a request fails.
+/// Fails if a request fails.
 pub async fn content_len(
     client: &Client<impl Bucket>,
     name: &str,

@@ -1,90 +1,96 @@
-//! What a broker reports of its bucket.
+//! The status that a broker reports about its bucket.
 
-/// Requests of one kind since the start, each attempt by itself.
+/// Counts of one kind of bucket request since the broker started. Each retry counts separately.
 #[derive(Copy, Clone, Debug, Default)]
 pub struct Requests {
-    /// Those that were made.
+    /// Number of requests sent.
     pub made: u64,
-    /// Those that failed.
+    /// Number of requests that failed.
     pub failed: u64,
 }
 
-/// The state of the database that `journalUrl` names. What could not be asked is `None`.
+/// The status of the database configured as `journalUrl`. Values that could not be queried are
+/// `None`.
 #[derive(Clone, Debug, Default)]
 pub struct DatabaseStatus {
-    /// Its URL, without the password.
+    /// The database's URL, without the password.
     pub url: String,
-    /// Bytes of the table and its indexes, with the rows of all brokers.
+    /// Size in bytes of the journal table and its indexes, including the rows of all brokers.
     pub table_bytes: Option<u64>,
-    /// Whether its commits wait for a standby.
+    /// Whether the database's commits wait for a synchronous standby.
     pub has_synchronous_standby: Option<bool>,
-    /// What can let a commit pass without that standby.
+    /// Descriptions of conditions under which a commit can succeed without the synchronous standby.
     pub warnings: Vec<&'static str>,
-    /// Why it could not be asked.
+    /// The error from querying the database's status, if that failed.
     pub error: Option<String>,
 }
 
-/// The state of the backup and of offloading. Times are monotonic milliseconds from the broker's start.
+/// The status of backup and offloading. Times are monotonic milliseconds since the broker started.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
-    /// The bucket and the prefix.
+    /// The URL of the bucket and prefix.
     pub url: String,
-    /// Milliseconds between rounds.
+    /// Interval between backup rounds, in milliseconds.
     pub interval_ms: u64,
-    /// When the status was taken.
+    /// The time at which this status was captured.
     pub now_ms: u64,
-    /// The newest restore point has all that was confirmed by then. 0 until this start has made one.
+    /// The time up to which the newest restore point contains all confirmed data. 0 until the
+    /// broker has made a restore point since it started.
     pub backed_up_ms: u64,
-    /// When a full object was last uploaded, or a file last left the disk.
+    /// The time of the last progress: when a full object was uploaded or a file was offloaded.
     pub progress_ms: u64,
-    /// Bytes that the current round has yet to upload.
+    /// Number of bytes that the current backup round still has to upload.
     pub pending_bytes: u64,
-    /// Why the last round has failed.
+    /// The error of the last backup round, if it failed.
     pub failure: Option<String>,
-    /// The backup is not tried again: the bucket is another broker's.
+    /// Whether backups have stopped permanently because another broker owns the bucket.
     pub has_ended: bool,
-    /// The bucket has last answered as one that is not this broker's, so no file may leave the disk.
+    /// Whether the last response suggested that the bucket is not this broker's. No file is
+    /// offloaded while this is set.
     pub is_distrusted: bool,
-    /// This broker of a cluster stores no restore points: it does not lead, or the cluster has format 1.
+    /// Whether this cluster broker stores no restore points, because it is not the leader or the
+    /// cluster has format 1.
     pub is_passive: bool,
-    /// Why the last sweep has failed.
+    /// The error of the last garbage collection (sweep), if it failed.
     pub sweep_failure: Option<String>,
-    /// When and why the last read of an offloaded file has failed.
+    /// The time and error of the last read of an offloaded file, if it failed.
     pub read_failure: Option<(u64, String)>,
-    /// Publishes wait for files to leave the disk.
+    /// Whether publishes are paused until offloading frees disk space.
     pub holds_publishes: bool,
-    /// Bytes of the files that are only in the bucket.
+    /// Total size of the offloaded files, in bytes.
     pub offloaded_bytes: u64,
-    /// Bytes of the disk that their cache takes.
+    /// Disk space used by the read cache for offloaded files, in bytes.
     pub cache_bytes: u64,
     /// Requests that store an object.
     pub puts: Requests,
-    /// Requests that read one.
+    /// Requests that read an object.
     pub gets: Requests,
-    /// Requests for a page of a list.
+    /// Requests for one page of an object listing.
     pub lists: Requests,
     /// Requests that delete objects.
     pub deletes: Requests,
-    /// Bytes that were stored.
+    /// Total bytes uploaded to the bucket.
     pub uploaded_bytes: u64,
-    /// Bytes that were read.
+    /// Total bytes downloaded from the bucket.
     pub downloaded_bytes: u64,
-    /// Answers that did not match their checksum.
+    /// Number of responses that did not match their checksum.
     pub checksum_errors: u64,
-    /// Data objects that sweeps have deleted.
+    /// Number of data objects deleted by garbage collection.
     pub swept_objects: u64,
-    /// Objects that were found lost or damaged, whether they could be uploaded again or not.
+    /// Number of objects found lost or damaged, whether or not they could be uploaded again.
     pub lost_objects: u64,
-    /// Lost objects that stored messages need now, and of which there is no copy.
+    /// Number of lost objects that stored messages currently need and that have no other copy.
     pub missing_objects: u64,
-    /// While an object is lost without a copy: its name, and the command that helps.
+    /// Set while an object is lost without a copy: a message with the object's name and the command
+    /// to run.
     pub loss: Option<String>,
-    /// The database of the journal, if there is one.
+    /// The status of the journal's database, if there is one.
     pub database: Option<DatabaseStatus>,
 }
 
 impl Status {
-    /// What a loss of the disk would cost now, milliseconds.
+    /// Returns the backup lag in milliseconds, which is the span of data that losing the disk now
+    /// would lose.
     pub fn lag_ms(&self) -> u64 {
         self.now_ms.saturating_sub(self.backed_up_ms)
     }

@@ -1,4 +1,5 @@
-//! The requests that options lead to. They are answered in memory, so none leaves the process.
+//! Tests the requests that result from S3 options. Responses come from an in-memory mock, so no
+//! request leaves the process.
 
 use std::sync::{Arc, Mutex};
 
@@ -19,7 +20,8 @@ const STORAGE: &str =
 const SESSION: &str = "<CreateSessionResult><Credentials><SessionToken>t</SessionToken><SecretAccessKey>s</SecretAccessKey>\
     <AccessKeyId>session</AccessKeyId><Expiration>2100-01-01T00:00:00Z</Expiration></Credentials></CreateSessionResult>";
 
-/// Keeps the URL and the headers of each request. It lists `j/1999` down to `j/1`, and refuses unsigned payloads.
+/// A mock S3 server that records the URL and headers of each request. It lists `j/1999` down to
+/// `j/1`, and rejects unsigned payloads.
 #[derive(Clone, Debug, Default)]
 struct Server(Arc<Mutex<Vec<String>>>);
 
@@ -71,7 +73,8 @@ impl Server {
     }
 }
 
-/// Those of the storage and of the journal, with these further variables.
+/// Returns the options for the storage bucket and the journal bucket, with the additional variables
+/// in `more`.
 fn options(more: &str) -> (Options, Options) {
     let pairs = STORAGE
         .split(' ')

@@ -1,4 +1,4 @@
-//! The real client against a server on loopback that answers as a test says.
+//! Tests the real client against a loopback server with scripted responses.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
@@ -16,10 +16,11 @@ const ONE_NAME: &str = "<ListBucketResult><Contents><Key>data/17</Key><Size>1</S
     <LastModified>2026-01-01T00:00:00Z</LastModified></Contents></ListBucketResult>";
 const SILENCE: (u16, &str) = (0, "");
 
-/// The number of its connection, the first line and the body of each request.
+/// The connection number, request line and body of each request received.
 type Seen = Arc<Mutex<Vec<(usize, String, Vec<u8>)>>>;
 
-/// A client whose requests get these answers, in order.
+/// Returns a client connected to a test server that sends `answers` in order, and the server's log
+/// of requests.
 fn serve(answers: &[(u16, &'static str)]) -> (Objects, Seen) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
@@ -54,7 +55,8 @@ fn serve(answers: &[(u16, &'static str)]) -> (Objects, Seen) {
             std::thread::spawn(move || converse(number, stream.unwrap()));
         }
     });
-    // Fails only if another test was first.
+    // Ignore the error, which only means that another test has already installed the crypto
+    // provider.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let connector = Connector::default();
     let store = AmazonS3Builder::new()

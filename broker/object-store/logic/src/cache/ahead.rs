@@ -1,4 +1,4 @@
-//! How far a reader is read ahead.
+//! Decides how far to read ahead for sequential readers.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -6,34 +6,38 @@ use std::ops::Range;
 use super::FETCHED_PER_WANTED;
 use crate::object::CHUNK_BYTES;
 
-/// Readers in order that are told apart. A further one replaces the one that has read longest ago.
+/// Maximum number of sequential readers (streams) tracked. A new one replaces the least recently
+/// active.
 const STREAMS_MAX: usize = 128;
-/// Bytes that one of them is read ahead, at most.
+/// Maximum read-ahead for one sequential reader, in bytes.
 const AHEAD_MAX: u64 = 24 << 20;
-/// By default a read continues a stream if it begins no farther from the stream's end, bytes.
+/// By default, a read counts as sequential if it starts within this many bytes of the end of a
+/// stream's previous read.
 const NEAR: u64 = 2 * CHUNK_BYTES;
-/// A stream shares the cache for so many reads after its last one.
+/// A stream counts as active, and gets a share of the read-ahead budget, for this many cache reads
+/// after its own last read.
 const ACTIVE_READS: u64 = 256;
 
 #[derive(Debug)]
 struct Stream {
     shard: u32,
     file: u64,
-    /// The file in which it probably continues.
+    /// The file that the reader will probably read next.
     next_file: Option<u64>,
     end: u64,
-    /// Bytes by which it has moved forward.
+    /// Number of bytes by which the reader has advanced.
     passed: u64,
-    /// The number of its last read.
+    /// The sequence number of the reader's last read.
     last_read: u64,
     credit: Credit,
 }
 
-/// How much more of a file a stream may fetch, for what it has used.
+/// A stream's read-ahead allowance in bytes, which it earns by using the data fetched for it.
 #[derive(Copy, Clone, Debug, Default)]
 struct Credit {
     bytes: u64,
-    /// The file is paid for up to here, and has so many bytes after that.
+    /// The file offset up to which fetching has been charged to the allowance, and (`rest`) the
+    /// bytes of the file after that offset.
     paid: u64,
     rest: u64,
 }
@@ -63,19 +67,19 @@ impl Credit {
     }
 }
 
-/// Recognises readers that go through files in order.
+/// Detects readers that read files sequentially, and computes their read-ahead.
 #[derive(Debug)]
 pub struct ReadAhead {
-    /// The one that has read last is last.
+    /// The tracked sequential readers, most recently active last.
     streams: VecDeque<Stream>,
     reads: u64,
-    /// Bytes that all streams together are read ahead.
+    /// Total read-ahead budget of all streams, in bytes.
     budget: u64,
     near: u64,
 }
 
 impl ReadAhead {
-    /// For a cache of this size.
+    /// Creates a detector for a cache of `cache_bytes` bytes.
     pub fn new(cache_bytes: u64) -> Self {
         Self {
             streams: VecDeque::new(),
@@ -85,13 +89,15 @@ impl ReadAhead {
         }
     }
 
-    /// Has a read continue a stream only if it begins within so many bytes of the stream's end.
+    /// Makes a read count as sequential only if it starts within `near` bytes of the end of the
+    /// stream's previous read.
     #[must_use]
     pub fn within(self, near: u64) -> Self {
         Self { near, ..self }
     }
 
-    /// Notes a read. Returns the bytes after it that are worth fetching, which may continue in `next_file`.
+    /// Records a read, and returns the number of bytes to read ahead after it. That range may
+    /// extend into `next_file`.
     pub fn note(
         &mut self,
         shard: u32,
@@ -130,8 +136,9 @@ impl ReadAhead {
         (4 * passed).min(share).min(AHEAD_MAX)
     }
 
-    /// [`Self::note`] for a reader that may want only its own topic of a file with `size` bytes. It is read ahead only as far
-    /// as it would still have used a third of what was fetched, if it ended now.
+    /// Like [`Self::note`], for a reader that may need only its own topic from a file of `size`
+    /// bytes. Read-ahead is limited so that the reader would have used a third of the fetched data
+    /// even if it stopped now.
     pub fn note_selective(
         &mut self,
         shard: u32,
@@ -141,7 +148,8 @@ impl ReadAhead {
     ) -> u64 {
         let ahead = self.note(shard, file, next_file, range.clone());
         self.streams.back_mut().map_or(0, |stream| {
-            // Whole chunks add about as much as `near` at both ends together.
+            // Subtract `near`, which is about what rounding to whole chunks adds at both ends
+            // together.
             stream.credit.read(range, size, AHEAD_MAX + self.near);
             ahead.min(stream.credit.bytes.saturating_sub(self.near))
         })

@@ -1,4 +1,4 @@
-//! Chunks in memory.
+//! An in-memory LRU cache of chunks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,12 +7,12 @@ use bytes::Bytes;
 
 use super::Medium;
 
-/// What a chunk costs beside its bytes.
+/// Memory overhead per cached chunk, in bytes.
 const OVERHEAD: usize = 256;
 
 #[derive(Debug)]
 struct Chunks<K> {
-    /// With the time of the last use.
+    /// The cached chunks, each with the logical time of its last use.
     cached: BTreeMap<K, (u64, Bytes)>,
     by_use: BTreeMap<u64, K>,
     bytes: usize,
@@ -28,7 +28,7 @@ impl<K: Ord> Chunks<K> {
     }
 }
 
-/// Chunks by their keys. The one that was used longest ago makes room.
+/// An in-memory cache of chunks with least-recently-used eviction.
 #[derive(Debug)]
 pub struct Memory<K> {
     chunks: RefCell<Chunks<K>>,
@@ -36,7 +36,7 @@ pub struct Memory<K> {
 }
 
 impl<K: Clone + Ord> Memory<K> {
-    /// For so many bytes.
+    /// Creates a cache with a capacity of `bytes_max` bytes.
     pub fn new(bytes_max: usize) -> Self {
         let chunks = RefCell::new(Chunks {
             cached: BTreeMap::new(),
@@ -47,12 +47,12 @@ impl<K: Clone + Ord> Memory<K> {
         Self { chunks, bytes_max }
     }
 
-    /// Whether it has a chunk. That is no use of the chunk.
+    /// Returns whether a chunk is cached, without marking it as recently used.
     pub fn has(&self, key: &K) -> bool {
         self.chunks.borrow().cached.contains_key(key)
     }
 
-    /// Uses a chunk.
+    /// Returns a cached chunk and marks it as recently used.
     pub fn get(&self, key: &K) -> Option<Bytes> {
         let chunks = &mut *self.chunks.borrow_mut();
         let (used, bytes) = chunks.cached.get_mut(key)?;

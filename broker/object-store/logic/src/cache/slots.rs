@@ -1,10 +1,10 @@
-//! The places of chunks in a cache on a disk.
+//! Assigns chunks to slots in an on-disk cache file.
 
 use rustc_hash::FxHashMap;
 
 use crate::object::Chunk;
 
-/// The chunks in a file of equal slots. The oldest is replaced first.
+/// Maps chunks to the equal-sized slots of a cache file. Slots are reused in FIFO order.
 #[derive(Debug)]
 pub struct Slots {
     chunks: Vec<Option<Chunk>>,
@@ -14,7 +14,7 @@ pub struct Slots {
 }
 
 impl Slots {
-    /// For a file with so many slots, at least one.
+    /// Creates an empty map for a file with `capacity` slots (at least one).
     pub fn new(capacity: usize) -> Self {
         Self {
             chunks: Vec::new(),
@@ -24,17 +24,17 @@ impl Slots {
         }
     }
 
-    /// The slot that has a chunk.
+    /// Returns the slot that holds `chunk`, if any.
     pub fn find(&self, chunk: &Chunk) -> Option<usize> {
         self.slots.get(chunk).copied()
     }
 
-    /// The number of slots that were ever taken.
+    /// Returns the number of slots that have ever been used.
     pub fn used(&self) -> usize {
         self.chunks.len()
     }
 
-    /// Whether the file has reached its size.
+    /// Returns whether the cache file has reached its maximum size.
     pub fn is_full(&self) -> bool {
         self.used() == self.capacity
     }
@@ -47,13 +47,14 @@ impl Slots {
         slot
     }
 
-    /// [`Self::take`] for a file that must not grow. `None` if it is empty.
+    /// Like [`Self::take`], but only reuses an existing slot, so that the file does not grow.
+    /// Returns `None` if the file is empty.
     pub fn take_used(&mut self) -> Option<usize> {
         self.next = self.next.checked_rem(self.used())?;
         Some(self.take())
     }
 
-    /// Notes what a slot has now.
+    /// Records which chunk `slot` now holds.
     pub fn set(&mut self, slot: usize, chunk: Option<Chunk>) {
         if slot >= self.chunks.len() {
             self.chunks.resize(slot + 1, None);

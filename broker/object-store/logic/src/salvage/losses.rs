@@ -1,7 +1,8 @@
-//! The same for a running broker, which must notice when an object is back.
+//! Damage-tolerant reads for a running broker, which must notice when a lost object is restored.
 //!
-//! So no damaged bytes are kept, and each read asks the bucket. Only the first confirmation of damage takes the pauses of
-//! several attempts: later an answer counts if it equals the confirmed one.
+//! Damaged bytes are therefore never cached, and each read goes to the bucket. Only the first
+//! confirmation of damage takes several attempts with backoff; afterwards a response is accepted if
+//! it equals the confirmed one.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,28 +16,32 @@ use super::{Frame, Part, State, fetch, frames};
 use crate::object::{FRAME_BYTES, stored_len};
 use crate::{Bucket, Client, Error};
 
-/// Objects whose damage is remembered. A full list is cleared, and the next read confirms the damage again.
+/// Maximum number of objects whose damage is remembered. A full list is cleared, and the next read
+/// confirms the damage again.
 const LOSSES_MAX: usize = 1024;
 
-/// The damaged chunks that reads have met: by object and start, a hash of what is left.
+/// The damaged chunks found by reads. Maps each object name and chunk offset to a hash of the
+/// remaining content.
 #[derive(Debug, Default)]
 pub struct Losses(RefCell<BTreeMap<String, BTreeMap<u64, u64>>>);
 
 impl Losses {
-    /// Whether an object was last found damaged or absent, so that an ordinary read would be in vain.
+    /// Returns whether an object was last found damaged or missing, so that a normal read would
+    /// fail.
     pub fn has(&self, name: &str) -> bool {
         self.0.borrow().contains_key(name)
     }
 
-    /// Whether no such object is known.
+    /// Returns whether no object is known to be damaged or missing.
     pub fn is_empty(&self) -> bool {
         self.0.borrow().is_empty()
     }
 
-    /// The content of whole frames, and their confirmed loss: `Damaged` with the bytes as they are, or `Absent` with zeros.
+    /// Reads the content of whole frames, along with any confirmed loss: `Damaged` with the bytes
+    /// unchanged, or `Absent` with zeros.
     ///
     /// # Errors
-    /// If a request fails.
+    /// Fails if a request fails.
     pub async fn read(
         &self,
         client: &Client<impl Bucket>,

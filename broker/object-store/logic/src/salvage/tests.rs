@@ -9,12 +9,12 @@ use crate::Clock;
 const LEN: u64 = 3 * FRAME_BYTES + 100;
 const FRAME: usize = FRAME_BYTES as usize;
 
-/// Answers as S3 does.
+/// A mock object store that responds like S3.
 #[derive(Default)]
 struct Store {
     objects: BTreeMap<String, Vec<u8>>,
     is_away: bool,
-    /// Each answer has another wrong byte.
+    /// Whether each response has a different corrupted byte.
     garbles: bool,
     gets: Cell<usize>,
 }
@@ -66,7 +66,8 @@ impl Bucket for Store {
     }
 }
 
-/// A file of the parts `a`, `b` and `c`.
+/// Stores a sample file as the objects `a`, `b` and `c`, and returns the client, those parts and
+/// the file's content.
 fn sample() -> (Client<Store>, [Part; 3], Vec<u8>) {
     let content: Vec<_> = (0..3 * LEN).map(|n| (n % 251) as u8 + 1).collect();
     let parts = ["a", "b", "c"].map(|name| Part {
