@@ -14,7 +14,8 @@ use crate::{Bucket, Client, Error, LEDGER_MARGIN, PointId};
 /// setting's default.
 const USUAL_INTERVAL_MS: u64 = 10_000;
 
-/// A restore point, and what a broker needs to continue from it.
+/// A chosen restore point, with its file list and the ledger id and format that a restored broker
+/// continues with.
 #[derive(Clone, Debug)]
 pub struct Restore {
     /// The restore point's id, which is also its object name.

@@ -349,7 +349,8 @@ impl BlockCache {
 
     /// Evicts until committed blocks take at most `bytes_max`, or only `left` of them remain.
     fn evict_to(&mut self, bytes_max: usize, left: usize) {
-        // Each iteration evicts a block or clears its second chance, and only reads grant new chances.
+        // The loop terminates: each iteration evicts a block or clears its second-chance flag, and
+        // only reads set that flag again.
         while self.committed_bytes() > bytes_max
             && self.queue.len() > left
             && let Some(seq) = self.queue.pop_front()

@@ -300,7 +300,7 @@ impl Ledgers {
     /// The first existing entry after `after`, across ledger ends and gaps.
     #[inline]
     pub fn next(&self, after: Position) -> Option<Position> {
-        // Most readers are in the newest ledger.
+        // Fast path: most readers are in the newest ledger.
         if let Some(last) = self.ledgers.back()
             && after.ledger >= last.id
         {

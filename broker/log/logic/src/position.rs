@@ -34,7 +34,8 @@ impl Position {
         Self { ledger, entry }
     }
 
-    /// The mark-delete position that makes this entry the next one: one entry back, `ledger:-1` for entry 0.
+    /// Returns the mark-delete position that makes this entry the next to be read: the previous
+    /// entry id, or `ledger:-1` for entry 0.
     pub const fn before(self) -> Self {
         Self {
             ledger: self.ledger,

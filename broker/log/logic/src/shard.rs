@@ -61,7 +61,7 @@ pub struct TooLarge {
 /// The outcome of reading an entry.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Read {
-    /// The entry as published, a slice of its block.
+    /// The entry's published bytes, as a slice of the cached data.
     Entry(Bytes),
     /// The entry is not in memory and will be fetched. Retry when [`ShardLog::take_woken`] returns
     /// its topic. An entry in the open block is also a miss, because only committed entries should

@@ -85,7 +85,7 @@ pub(super) fn shard_ops(max: usize) -> impl Strategy<Value = Vec<ShardOp>> {
 pub(super) struct Run {
     pub(super) shard: ShardLog,
     pub(super) state: ShardState,
-    /// Every block, by number.
+    /// All written blocks, by block number.
     pub(super) blocks: BTreeMap<u64, Block>,
     /// Each checkpoint's last covered block and encoded bytes.
     pub(super) checkpoints: Vec<(u64, Vec<u8>)>,

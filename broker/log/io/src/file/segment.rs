@@ -20,7 +20,7 @@ use vela_log::block::{
 };
 use vela_log::wal::WalError;
 
-/// Bytes before the first block of a segment file.
+/// Size in bytes of a segment file's header, which precedes its first block.
 pub(super) const SEGMENT_HEADER_LEN: usize = PAGE;
 const MAGIC: u32 = u32::from_le_bytes(*b"VSEG");
 const VERSION: u32 = 1;
@@ -31,7 +31,7 @@ const O_DSYNC: OFlags = OFlags::from_bits_retain(libc::O_DSYNC.cast_unsigned());
 /// write waits for any earlier long write to finish, and its flush then waits for another.
 pub(super) const STEP: usize = 256 << 10;
 
-/// Syncs a file or a directory.
+/// A function that syncs a file or a directory to disk.
 pub(super) type Flush<'a> = &'a dyn Fn(&File) -> io::Result<()>;
 
 /// The header of a segment file.

@@ -81,7 +81,8 @@ fn unverified(path: &Path, error: redb::Error) -> MetaError {
 fn database(backend: impl StorageBackend) -> Result<Database, redb::Error> {
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES);
-    // Without this redb trusts a file that was closed cleanly, and may panic on it.
+    // Always verify on open. Otherwise redb trusts a cleanly closed file, and may panic if that
+    // file is damaged.
     builder.set_check_integrity_on_open(true);
     Ok(builder.create_with_backend(backend)?)
 }

@@ -65,7 +65,7 @@ fn unreadable<N>(writers: &[LogWriter<N>], (source, seq): Origin, cause: WalErro
     cause.into()
 }
 
-/// Writes one new log.
+/// Writes the log of one new shard during resharding.
 pub(super) struct LogWriter<N> {
     shard: u32,
     new: N,

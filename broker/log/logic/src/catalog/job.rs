@@ -73,7 +73,8 @@ impl CatalogJob {
             .iter()
             .filter(|it| it.is_sparse())
             .map(|it| it.live.len());
-        // Most jobs merge about as many topics as they add.
+        // Double the estimate, because most jobs merge about as many topics from existing catalogs
+        // as they add.
         let topics = 2 * self.packed.len() + sparse.sum::<u64>();
         // Each topic name is held four times: in the collected states, in both file sections and in
         // the new records.

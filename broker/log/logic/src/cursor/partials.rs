@@ -182,7 +182,7 @@ impl Partials {
         self.pages.iter().flat_map(|page| page.starting_at(0))
     }
 
-    /// Adds or replaces the set of an entry.
+    /// Inserts or replaces the ack set of the entry at `at`.
     pub(super) fn insert(&mut self, at: Position, set: &[i64]) {
         let (index, slot) = self.locate(at);
         let found = self.pages.get(index).and_then(|page| page.get(slot));
@@ -222,7 +222,7 @@ impl Partials {
         }
     }
 
-    /// Removes the sets from `first` to `last`.
+    /// Removes the ack sets of the entries from `first` to `last`.
     #[inline]
     pub(super) fn remove(&mut self, first: Position, last: Position) {
         while !self.is_empty() && self.remove_in_page(first, last) {}

@@ -28,7 +28,7 @@ pub struct RangeRead {
 }
 
 impl RangeRead {
-    /// The topic, and the first entry that is wanted.
+    /// Returns the topic id and the position of the first requested entry.
     pub fn from(&self) -> (TopicId, Position) {
         (self.entries.topic, self.entries.start())
     }

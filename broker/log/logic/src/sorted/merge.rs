@@ -92,7 +92,7 @@ pub struct MergeJob {
     /// The files whose live entries are copied out, so that the files can be deleted. Entries in
     /// other files stay in place.
     pub empty: BTreeSet<FileId>,
-    /// The level of the new table.
+    /// The merge level of the new table.
     pub level: u8,
     /// The first retained entry of each topic, captured at a moment when all input tables existed.
     pub floors: Floors,

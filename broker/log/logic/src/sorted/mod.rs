@@ -82,7 +82,7 @@ pub enum Job {
 /// A read or job that a shard submits to a background thread.
 #[derive(Debug)]
 pub enum Work {
-    /// A read of sorted entries.
+    /// A read of old entries from the sorted tables.
     Read(Query),
     /// A read of one topic's byte ranges from blocks that are still in the log.
     Ranges(RangeRead),

@@ -32,11 +32,11 @@ const SCHEDULE_FACTOR: u64 = 3;
 /// A merge chosen by the policy.
 #[derive(Debug, Eq, PartialEq)]
 pub struct Choice {
-    /// Adjacent tables, oldest first.
+    /// The adjacent tables to merge, oldest first.
     pub tables: Vec<Arc<Table>>,
     /// The files whose live entries the merge copies out, so that the files can be deleted.
     pub empty: BTreeSet<FileId>,
-    /// The level of the new table.
+    /// The merge level of the new table.
     pub level: u8,
 }
 
@@ -143,7 +143,8 @@ pub fn by_waste(
     let mut files = BTreeMap::<FileId, Use>::new();
     for (index, table) in tables.iter().enumerate() {
         for source in &table.sources {
-            // A copy would have a header and padding, too.
+            // Do not count the header and padding as waste, because a rewritten file would have
+            // them too.
             let sorted = source.bytes.saturating_sub((DATA_HEADER_LEN + PAGE) as u64);
             let bytes = source.file.as_segment().map_or(Some(sorted), &segment);
             if let Some(bytes) = bytes.filter(|_| !is_stuck(source.file)) {

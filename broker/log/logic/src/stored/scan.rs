@@ -41,7 +41,8 @@ pub fn header_in(raw: &[u8]) -> Option<(BlockHeader, bool)> {
     }
 }
 
-/// The offset of a header, the header, and whether it was corrected.
+/// The result of searching for a block header: its offset, the header, and whether a corrupted byte
+/// in it was corrected.
 type FoundHeader = Option<(u64, BlockHeader, bool)>;
 
 /// A damage-tolerant scan over the blocks of one segment, in order.
