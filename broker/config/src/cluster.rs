@@ -1,4 +1,4 @@
-//! The settings of a cluster, parsed and checked.
+//! Parses and validates the settings of a cluster.
 
 use super::{Settings, Source, Value};
 use std::fmt;
@@ -16,7 +16,7 @@ pub(crate) const BUCKET_INTERVAL_MS: u64 = 25;
 /// The port on which etcd serves clients by default.
 const ETCD_PORT: u16 = 2379;
 
-/// Pulsar's settings that only a cluster reads. An embedded broker starts with any value of them.
+/// The Pulsar settings that only a cluster uses. A single broker starts regardless of their values.
 pub(crate) const PULSAR_NAMES: &[&str] = &[
     "metadataStoreUrl",
     "metadataStoreSessionTimeoutMillis",
@@ -25,12 +25,13 @@ pub(crate) const PULSAR_NAMES: &[&str] = &[
     "brokerClientTrustCertsFilePath",
 ];
 
-/// The value of `metadataStoreUrl`: any text. It is displayed without what may be a user and a password.
+/// The value of `metadataStoreUrl`, which can be any text. Anything that could be a user name or
+/// password is hidden when the value is displayed.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct MetadataUrl(String);
 
 impl MetadataUrl {
-    /// The URL with its password, if it names PostgreSQL.
+    /// Returns the URL, including its password, if it is a PostgreSQL URL.
     #[must_use]
     pub fn database(&self) -> Option<&str> {
         is_database_url(&self.0).then_some(&self.0)
@@ -71,47 +72,51 @@ impl Value for MetadataUrl {
     }
 }
 
-/// Whether a URL names PostgreSQL.
+/// Returns whether `url` is a PostgreSQL URL.
 #[must_use]
 pub fn is_database_url(url: &str) -> bool {
     url.starts_with("postgres://") || url.starts_with("postgresql://")
 }
 
-/// What a broker of a cluster is told.
+/// The validated settings of a broker in a cluster.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClusterSettings {
-    /// The members of etcd, each as `http://HOST:PORT` or `https://HOST:PORT`. None with PostgreSQL.
+    /// The etcd endpoints, each as `http://HOST:PORT` or `https://HOST:PORT`. Empty with
+    /// PostgreSQL.
     pub endpoints: Vec<String>,
     /// The prefix of the cluster's keys in etcd: `/vela/CLUSTERNAME/`.
     pub prefix: String,
     /// The address at which clients and other brokers reach this broker.
     pub advertised_address: String,
-    /// The length of the lease, a multiple of 1000.
+    /// The duration of the broker's lease in milliseconds, a multiple of 1000.
     pub lease_ms: u64,
-    /// Where the journals are kept, if not at `storageUrl`. A password is hidden.
+    /// The store for the journals, if that is not `storageUrl`. Any password is hidden.
     pub journal_url: Option<String>,
-    /// The time between two writes of the journal.
+    /// The interval between journal writes, in milliseconds.
     pub journal_interval_ms: u64,
-    /// Whether the leader moves shards because of load.
+    /// Whether the leader moves shards to balance the load.
     pub balancing: bool,
-    /// The time for which a shard that has moved is not moved because of load.
+    /// The time after a move during which a shard is not moved again for load balancing, in
+    /// milliseconds.
     pub grace_ms: u64,
 }
 
 impl Settings {
-    /// Whether these are the settings of a broker of a cluster: they name both a bucket and a metadata store.
+    /// Returns whether the settings configure a cluster, that is, both a bucket and a metadata
+    /// store.
     #[must_use]
     pub fn is_cluster(&self) -> bool {
         self.storage_url.is_some() && self.metadata_store_url.names_store()
     }
 
-    /// Whether `journalUrl` names PostgreSQL.
+    /// Returns whether `journalUrl` is a PostgreSQL URL.
     #[must_use]
     pub fn journal_is_database(&self) -> bool {
         self.journal_url.as_deref().is_some_and(is_database_url)
     }
 
-    /// The time between two writes of the journal while it is in a bucket, where each is billed.
+    /// Returns the interval between journal writes while the journal is in a bucket, where each
+    /// write is billed.
     #[must_use]
     pub fn bucket_interval_ms(&self) -> u64 {
         match self.journal_is_database() {
@@ -120,10 +125,10 @@ impl Settings {
         }
     }
 
-    /// The settings of the cluster, or `None` for an embedded broker.
+    /// Returns the validated cluster settings, or `None` for a single broker.
     ///
     /// # Errors
-    /// A text for the operator that names the setting to correct.
+    /// Returns a message for the operator that names the setting to correct.
     pub fn cluster(&self) -> Result<Option<ClusterSettings>, String> {
         if !self.is_cluster() {
             return match self.journal_url {
@@ -153,7 +158,8 @@ impl Settings {
         }))
     }
 
-    /// A warning for the operator if the settings look like those of a cluster, but the broker is embedded.
+    /// Returns a warning for the operator if the settings look like a cluster's, but actually
+    /// configure a single broker.
     #[must_use]
     pub fn cluster_warning(&self) -> Option<&'static str> {
         let url = &self.metadata_store_url.0;
@@ -168,7 +174,8 @@ impl Settings {
         }
     }
 
-    /// Why `metadataStoreUrl` has no effect, unless it is from a file: those of Pulsar name their ZooKeeper there.
+    /// Returns the reason why `metadataStoreUrl` has no effect, if any. A value from a
+    /// configuration file is not reported, because Pulsar's files set it to ZooKeeper.
     #[must_use]
     pub fn cluster_mistake(&self) -> Option<&'static str> {
         let url = &self.metadata_store_url.0;
@@ -218,7 +225,8 @@ fn endpoints(settings: &Settings) -> Result<Vec<String>, String> {
     Ok(all)
 }
 
-/// One member as `SCHEME://HOST:PORT`. Without a scheme it has TLS if there are certificates for it.
+/// Normalizes one etcd endpoint to `SCHEME://HOST:PORT`. An endpoint without a scheme uses TLS if
+/// certificates are configured.
 fn endpoint(member: &str, has_tls: bool) -> Option<String> {
     let (scheme, address) = match member.split_once("://") {
         Some((scheme @ ("http" | "https"), address)) => (scheme, address),

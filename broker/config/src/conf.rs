@@ -1,4 +1,5 @@
-//! Settings in Apache Pulsar's forms: a `broker.conf` or `standalone.conf`, and the variables of its container images.
+//! Reads settings in Apache Pulsar's formats: a `broker.conf` or `standalone.conf` file, and the
+//! environment variables of Pulsar's container images.
 
 use super::groups::position;
 use super::properties::properties;
@@ -12,20 +13,23 @@ use vela_input::Encoding;
 /// The prefix of environment variables that name a setting by its Pulsar name.
 pub const PREFIX: &str = "PULSAR_PREFIX_";
 
-/// The largest configuration file, in bytes. Pulsar's own have less than a tenth of that.
+/// Maximum size of a configuration file, in bytes. Pulsar's own files are less than a tenth of
+/// that.
 pub const LARGEST: u64 = 1 << 20;
 
-/// How many characters of a name or value are shown in a list.
+/// Maximum number of characters of a name or value that are shown in a list.
 const SHOWN: usize = 80;
 
-/// Values in Pulsar's stock files that turn off a limit which Vela always has. They are ignored.
+/// Values in Pulsar's stock files that disable a limit that Vela always enforces. These values are
+/// ignored.
 const NO_VALUES: &[(&str, &str)] = &[
     ("metricsServletTimeoutMs", "-1"),
     ("httpMaxRequestSize", "-1"),
 ];
 
-/// Settings that released brokers ignored in Pulsar's forms. A bad value of them is still ignored, with a warning, so
-/// that an upgraded broker starts. A name that ends with `*` is a prefix.
+/// Settings that earlier Vela releases ignored in Pulsar-style configuration. An invalid value is
+/// still ignored, with a warning, so that an upgraded broker starts. A name that ends with `*` is a
+/// prefix.
 const ONCE_IGNORED: &str = "\
     replicationStartAt createTopicToRemote* dispatchThrottlingRatePerReplicator* enableReplicatedSubscriptions \
     replicatedSubscriptions* clusterMigration* brokerClientTlsEnabled brokerClientCertificateFilePath \
@@ -37,14 +41,15 @@ fn is_ignored(definition: &Definition, value: &str) -> bool {
         && (value.contains("${") || !definition.set(&mut Settings::default(), value))
 }
 
-/// Where a value was found.
+/// The file line or environment variable in which a value was found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ValueOrigin {
     Line(usize),
     Variable,
 }
 
-/// The values from Pulsar's forms of configuration, by name. Includes names that Vela does not know.
+/// The values read from a Pulsar configuration file and Pulsar-style environment variables, by
+/// name. Includes names that Vela does not know.
 #[derive(Debug, Clone, Default)]
 pub struct Conf {
     file: String,
@@ -52,10 +57,11 @@ pub struct Conf {
 }
 
 impl Conf {
-    /// Reads `file`, and then the `variables` that begin with [`PREFIX`], which override the file.
+    /// Reads `file`, and then the `variables` that start with [`PREFIX`], which override the file.
     ///
     /// # Errors
-    /// A text for the operator if the file cannot be read or is no configuration file.
+    /// Returns a message for the operator if the file cannot be read or is not a configuration
+    /// file.
     pub fn read(
         file: Option<&Path>,
         variables: impl IntoIterator<Item = (String, String)>,
@@ -81,7 +87,7 @@ impl Conf {
         Ok(conf)
     }
 
-    /// The value of a setting and its source. An empty value counts as absent.
+    /// Returns a setting's value and its source. An empty value counts as absent.
     pub(super) fn get(&self, definition: &Definition) -> Option<(&str, Source)> {
         let (value, origin) = self.values.get(definition.name)?;
         let source = match origin {
@@ -89,7 +95,7 @@ impl Conf {
             ValueOrigin::Variable => Source::Environment,
         };
         let none = value.is_empty() || NO_VALUES.contains(&(definition.name, value));
-        // Files without a certificate say 0 or -1 for "no TLS port".
+        // In a file without a certificate, a TLS port of 0 or -1 means that TLS is disabled.
         let no_tls = definition.name.ends_with("PortTls")
             && unserved::is_off(value)
             && self
@@ -99,14 +105,14 @@ impl Conf {
         (!none && !no_tls && !is_ignored(definition, value)).then_some((value, source))
     }
 
-    /// Whether `name` is present with an empty value.
+    /// Returns whether `name` is present with an empty value.
     pub(super) fn is_emptied(&self, name: &str) -> bool {
         self.values
             .get(name)
             .is_some_and(|(value, _)| value.is_empty())
     }
 
-    /// Where the value of `name` was found, for the operator.
+    /// Describes where the value of `name` was found, for messages to the operator.
     pub(super) fn origin(&self, name: &str) -> String {
         match self.values.get(name) {
             Some((_, ValueOrigin::Line(line))) => format!("line {line} of {}", self.file),
@@ -114,8 +120,8 @@ impl Conf {
         }
     }
 
-    /// A warning for each value that is ignored, or includes what looks like a comment or like quotes. The value may be
-    /// a secret, and is not shown.
+    /// Returns a warning for each value that is ignored, or that seems to include a comment or
+    /// quotes. The value itself is not shown, because it may be a secret.
     #[must_use]
     pub fn suspicious_values(&self) -> Vec<String> {
         let warning = |definition: &Definition| {
@@ -140,7 +146,7 @@ impl Conf {
         DEFINITIONS.iter().filter_map(warning).collect()
     }
 
-    /// The configured settings that Vela does not have, if there are any.
+    /// Returns the configured settings that Vela does not support, if there are any.
     #[must_use]
     pub fn unserved(&self) -> Option<Unserved> {
         let mut found = Unserved::default();
@@ -165,10 +171,11 @@ impl Conf {
     }
 }
 
-/// Configured settings that have no effect. Displayed as one line of bounded length.
+/// Configured settings that have no effect in Vela. Displayed as one line of bounded length.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unserved {
-    /// Those that the operator may miss: features that Vela does not have, and names that look misspelt.
+    /// Settings that the operator probably wants: features that Vela does not have, and names that
+    /// look misspelled.
     pub wanted: Vec<String>,
     /// Names that have no meaning in Vela.
     pub meaningless: Vec<String>,
@@ -196,7 +203,7 @@ impl std::fmt::Display for Unserved {
     }
 }
 
-/// The first `most` of a list, and how many more there are.
+/// Formats the first `most` items of a list, followed by the number of remaining items.
 fn some(list: &[String], most: usize) -> String {
     let first = list.get(..most.min(list.len())).unwrap_or(list).join(", ");
     match list.len().saturating_sub(most) {
@@ -205,7 +212,7 @@ fn some(list: &[String], most: usize) -> String {
     }
 }
 
-/// The setting whose name differs from `name` by one letter, or only in case.
+/// Returns the known setting whose name differs from `name` by one letter or only in case.
 fn meant(name: &str) -> Option<&'static str> {
     let name = name.to_lowercase();
     let near = |known: &str| {
@@ -216,12 +223,12 @@ fn meant(name: &str) -> Option<&'static str> {
     known.into_iter().find(|known| near(known))
 }
 
-/// A name or value, shortened for a list.
+/// Shortens a name or value for display in a list.
 fn shown(text: &str) -> String {
     on_a_line(text, SHOWN)
 }
 
-/// The text with control characters replaced, cut to `most` characters.
+/// Returns `text` with control characters replaced by spaces, truncated to `most` characters.
 pub(super) fn on_a_line(text: &str, most: usize) -> String {
     let mut shown: String = text
         .chars()
@@ -234,7 +241,7 @@ pub(super) fn on_a_line(text: &str, most: usize) -> String {
     shown
 }
 
-/// The text of the file at `path`, in UTF-8, UTF-16 or, as Java reads it, Latin-1.
+/// Reads a text file in UTF-8, UTF-16 or, as Java does, Latin-1.
 fn read(path: &Path) -> io::Result<String> {
     let mut bytes = Vec::new();
     let file = File::open(path)?;
@@ -281,7 +288,7 @@ mod tests {
         resolve_with(&|_| None, &|_| None, &conf).map_err(|error| error.to_string())
     }
 
-    /// The values that count, and where they are from.
+    /// Returns the non-default values, each with its name and source.
     fn values(effective: &Effective) -> Vec<(&'static str, String, Source)> {
         let all = DEFINITIONS.iter().zip(&effective.sources);
         all.filter(|(_, source)| **source != Source::Default)

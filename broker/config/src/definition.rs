@@ -1,10 +1,11 @@
-//! The description of a setting.
+//! [`Definition`], the metadata that describes one setting.
 
 use super::Settings;
 use super::groups::position;
 use vela_input::Unit;
 
-/// Limits and intervals that 0 turns off. As in Pulsar, a negative number does too. A name that ends with `*` is a prefix.
+/// The limits and intervals that 0 disables. As in Pulsar, a negative number also disables them. A
+/// name that ends with `*` is a prefix.
 const OFF_IF_NEGATIVE: &str = "\
     maxPublishRate* brokerPublisherThrottling* brokerMaxConnections* maxClientsPerConnection maxProducersPerTopic \
     maxSameAddress* maxConsumersPer* maxSubscriptionsPerTopic maxTopicsPerNamespace maxNumPartitionsPerPartitionedTopic \
@@ -18,11 +19,12 @@ const OFF_IF_NEGATIVE: &str = "\
 /// The names, unit, range and help text of one setting.
 #[derive(Debug)]
 pub struct Definition {
-    /// The name in Pulsar's form, `brokerServicePort`.
+    /// The name in Pulsar's style, such as `brokerServicePort`.
     pub name: &'static str,
-    /// The name as a Rust field, `broker_service_port`; flag and environment variable derive from it.
+    /// The Rust field name, such as `broker_service_port`. The flag and the environment variable
+    /// are derived from it.
     pub field: &'static str,
-    /// Shorter flags for the same setting.
+    /// Shorter alias flags for the same setting.
     pub aliases: &'static [&'static str],
     /// Unit of the value, empty if it has none.
     pub unit: &'static str,
@@ -30,7 +32,7 @@ pub struct Definition {
     pub doc: &'static str,
     /// Whether the setting may be changed while the broker runs.
     pub dynamic: bool,
-    /// The smallest and largest value of a number.
+    /// The minimum and maximum of a numeric setting.
     pub range: Option<(u64, u64)>,
     pub(super) allowed: fn(Option<(u64, u64)>) -> String,
     pub(super) fault: fn(&str) -> Option<String>,
@@ -39,19 +41,19 @@ pub struct Definition {
 }
 
 impl Definition {
-    /// The flag without its dashes: `broker-service-port`.
+    /// Returns the command-line flag without its leading dashes, such as `broker-service-port`.
     #[must_use]
     pub fn flag(&self) -> String {
         self.field.replace('_', "-")
     }
 
-    /// The environment variable: `VELA_BROKER_SERVICE_PORT`.
+    /// Returns the environment variable's name, such as `VELA_BROKER_SERVICE_PORT`.
     #[must_use]
     pub fn variable(&self) -> String {
         format!("VELA_{}", self.field.to_ascii_uppercase())
     }
 
-    /// The allowed values, for the operator.
+    /// Describes the allowed values, for messages to the operator.
     #[must_use]
     pub fn allowed(&self) -> String {
         let allowed = (self.allowed)(self.range);
@@ -64,7 +66,8 @@ impl Definition {
         }
     }
 
-    /// Examples of allowed values with a unit; `None` if the setting is neither a size nor a time.
+    /// Returns examples of allowed values with a unit, or `None` if the setting is neither a size
+    /// nor a duration.
     #[must_use]
     pub fn examples(&self) -> Option<String> {
         let mut settings = Settings::default();
@@ -74,7 +77,8 @@ impl Definition {
         (!allowed.is_empty()).then(|| format!("such as {}", allowed.join(" or ")))
     }
 
-    /// The value in `settings`, as it would be written, but without secrets. Whatever shows a setting gets it from here.
+    /// Returns this setting's value in `settings` as text, with secrets hidden. All code that
+    /// displays a setting uses this method.
     #[must_use]
     pub fn get(&self, settings: &Settings) -> String {
         match (self.get)(settings) {
@@ -83,8 +87,9 @@ impl Definition {
         }
     }
 
-    /// Sets the value from text; false, and nothing changed, if the text is not allowed. A size or a time may name its
-    /// own unit (`512M`, `30s`); a plain number counts in [`unit`](Self::unit).
+    /// Sets the value from text. Returns false and changes nothing if the text is invalid. A size
+    /// or duration may specify its own unit (`512M`, `30s`). A plain number is in
+    /// [`unit`](Self::unit).
     #[must_use]
     pub fn set(&self, settings: &mut Settings, text: &str) -> bool {
         let text = text.trim();

@@ -1,16 +1,17 @@
-//! Listeners: named networks that clients connect from, each with its address of the broker (PIP-61). A client names a
-//! listener in its lookup, or connects to an address that is bound to one (PIP-95).
+//! Listeners: named networks from which clients connect, each with its own advertised broker
+//! address (PIP-61). A client names a listener in its lookup, or connects to an address that is
+//! bound to a listener (PIP-95).
 
-/// The scheme of the binary protocol.
+/// The URL scheme of the binary protocol.
 pub const PULSAR: &str = "pulsar";
-/// The scheme of the binary protocol with TLS.
+/// The URL scheme of the binary protocol with TLS.
 pub const PULSAR_TLS: &str = "pulsar+ssl";
-/// The scheme of HTTP.
+/// The URL scheme of HTTP.
 pub const HTTP: &str = "http";
-/// The scheme of HTTP with TLS.
+/// The URL scheme of HTTP with TLS.
 pub const HTTPS: &str = "https";
 
-/// `HOST:PORT`, with the brackets that an IPv6 address needs there.
+/// Formats `HOST:PORT`, putting an IPv6 address in brackets.
 #[must_use]
 pub fn authority(host: &str, port: u16) -> String {
     match host.contains(':') && !host.starts_with('[') {
@@ -19,13 +20,14 @@ pub fn authority(host: &str, port: u16) -> String {
     }
 }
 
-/// The URL of one of the broker's own ports; none for 0, which stands for a port that is off.
+/// Returns the URL of one of the broker's ports, or `None` for port 0, which means that the port is
+/// disabled.
 #[must_use]
 pub fn url(scheme: &str, host: &str, port: u16) -> Option<String> {
     (port != 0).then(|| format!("{scheme}://{}", authority(host, port)))
 }
 
-/// One address of a listener, `external:pulsar://broker.example:6650`.
+/// One address of a listener, such as `external:pulsar://broker.example:6650`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
     /// The name of the listener.
@@ -42,7 +44,7 @@ impl Endpoint {
     /// Parses a comma-separated list of endpoints.
     ///
     /// # Errors
-    /// What is wrong with the first invalid one.
+    /// Returns a description of the first invalid endpoint.
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
         let parts = text.split(',').map(str::trim);
         parts
@@ -84,7 +86,7 @@ impl Endpoint {
         })
     }
 
-    /// The endpoint's URL.
+    /// Returns the endpoint's URL.
     #[must_use]
     pub fn url(&self) -> String {
         format!("{}://{}:{}", self.scheme, self.host, self.port)
@@ -115,17 +117,19 @@ fn is_host(text: &str) -> bool {
 pub struct Listeners {
     /// The advertised addresses.
     pub endpoints: Vec<Endpoint>,
-    /// The listener of clients that name none. If it has no endpoint, the broker's own address is used.
+    /// The listener for clients that do not name one. If this listener has no endpoint, the
+    /// broker's own address is used.
     pub internal: String,
     /// Ports that are bound to a listener.
     pub ports: Vec<(u16, String)>,
 }
 
 impl Listeners {
-    /// The listener of a client that connected to `port` and names `wanted`, which may be empty.
+    /// Returns the listener for a client that connected to `port` and requested the listener
+    /// `wanted`, which may be empty.
     ///
     /// # Errors
-    /// The text for the client if there is no such listener.
+    /// Returns a message for the client if there is no such listener.
     pub fn find<'a>(&'a self, wanted: &'a str, port: u16) -> Result<&'a str, String> {
         if wanted.is_empty() {
             let bound = self.ports.iter().find(|(bound, _)| *bound == port);
@@ -139,14 +143,14 @@ impl Listeners {
         ))
     }
 
-    /// Whether a listener has an address of the binary protocol.
+    /// Returns whether a listener has a binary protocol address.
     #[must_use]
     pub fn leads_here(&self, listener: &str) -> bool {
         let mut schemes = [PULSAR, PULSAR_TLS].into_iter();
         schemes.any(|scheme| self.url(listener, scheme).is_some())
     }
 
-    /// Where a listener's clients find the broker.
+    /// Returns the broker's advertised URL for a listener and scheme, if there is one.
     #[must_use]
     pub fn url(&self, listener: &str, scheme: &str) -> Option<String> {
         let mut endpoints = self.endpoints.iter();
@@ -154,7 +158,7 @@ impl Listeners {
         found.map(Endpoint::url)
     }
 
-    /// The listener whose HTTP address is `address`, in the form `HOST[:PORT]`.
+    /// Returns the listener whose HTTP address is `address`, given as `HOST[:PORT]`.
     #[must_use]
     pub fn at(&self, address: &str) -> Option<&str> {
         let mut endpoints = self.endpoints.iter();

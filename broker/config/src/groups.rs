@@ -1,13 +1,14 @@
-//! The subjects under which `vela --help` and `docs/settings.md` list the settings.
+//! The groups in which `vela --help` and `docs/settings.md` list the settings.
 
 use super::{DEFINITIONS, Definition};
 
-/// Settings about one subject.
+/// A group of related settings.
 #[derive(Debug)]
 pub struct Group {
-    /// The heading.
+    /// The group's heading.
     pub title: &'static str,
-    /// The names of its settings, separated by white space. A name that ends with `*` is a prefix.
+    /// The names of the group's settings, separated by whitespace. A name that ends with `*` is a
+    /// prefix.
     names: &'static str,
 }
 
@@ -16,7 +17,8 @@ impl Group {
         Self { title, names }
     }
 
-    /// Its settings, in the order of its names. A setting belongs to the first group that names it.
+    /// Returns the group's settings, in the order of `names`. A setting belongs to the first group
+    /// that matches it.
     #[must_use]
     pub fn settings(&self) -> Vec<&'static Definition> {
         let first = |definition: &Definition| {
@@ -25,7 +27,8 @@ impl Group {
         };
         let mut settings: Vec<_> = DEFINITIONS
             .iter()
-            // Most settings fail this test, which spares them the search through all groups.
+            // Filter cheaply first: most settings fail this test, which avoids searching all groups
+            // for them.
             .filter(|definition| self.position(definition).is_some())
             .filter(|definition| first(definition).is_some_and(|(title, _)| title == self.title))
             .collect();
@@ -38,7 +41,8 @@ impl Group {
     }
 }
 
-/// The place of the first of `names` that matches the setting. A name that ends with `*` is a prefix.
+/// Returns the index of the first of `names` that matches the setting. A name that ends with `*` is
+/// a prefix.
 pub(crate) fn position(names: &str, definition: &Definition) -> Option<usize> {
     names
         .split_whitespace()
@@ -152,7 +156,8 @@ pub static GROUPS: &[Group] = &[
         "ioMemoryKb managedLedgerCacheCopyEntries brokerDeduplicationEntriesInterval \
          brokerDeduplicationSnapshotIntervalSeconds",
     ),
-    // Every setting needs a flag. A test keeps this group empty.
+    // A catch-all group, because every setting needs a flag. A test checks that this group stays
+    // empty.
     Group::new("Other settings", "*"),
 ];
 

@@ -1,4 +1,5 @@
-//! `brokerEntryMetadataInterceptors`: Pulsar names Java classes there, and two of them are built into Vela.
+//! `brokerEntryMetadataInterceptors`: in Pulsar this setting lists Java classes. Vela has two of
+//! those interceptors built in.
 
 use super::Settings;
 
@@ -6,17 +7,17 @@ const TIMESTAMP: &str =
     "org.apache.pulsar.common.intercept.AppendBrokerTimestampMetadataInterceptor";
 const INDEX: &str = "org.apache.pulsar.common.intercept.AppendIndexMetadataInterceptor";
 
-/// The fields of broker entry metadata (PIP-70) that are turned on.
+/// The broker entry metadata fields (PIP-70) that are enabled.
 #[derive(Copy, Clone, Default, Eq, PartialEq, Debug)]
 pub struct Interceptors {
-    /// The broker's wall clock when it stored the entry.
+    /// Whether to record the broker's wall-clock time at which each entry was stored.
     pub timestamp: bool,
-    /// The number of the entry's last message in its topic, from 0.
+    /// Whether to record the 0-based index, within the topic, of each entry's last message.
     pub index: bool,
 }
 
 impl Interceptors {
-    /// The interceptors that the settings name.
+    /// Returns the interceptors that the settings enable.
     #[must_use]
     pub fn of(settings: &Settings) -> Self {
         let names = &settings.broker_entry_metadata_interceptors.0;
@@ -27,7 +28,7 @@ impl Interceptors {
         }
     }
 
-    /// Whether entries get broker entry metadata.
+    /// Returns whether entries get any broker entry metadata.
     #[must_use]
     #[inline]
     pub fn any(self) -> bool {

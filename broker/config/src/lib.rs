@@ -1,11 +1,12 @@
 //! The broker's settings, each defined once: name, type, default, unit, range and help text.
 //!
-//! A setting has the name that Apache Pulsar gives it in `broker.conf`; Vela's own follow the same form. Its value
-//! comes from the first of: a flag in kebab case (`--max-message-size`), an environment variable
-//! (`VELA_MAX_MESSAGE_SIZE`), Pulsar's forms of configuration ([`Conf`]), and its default. See [`resolve`].
+//! A setting has the name that Apache Pulsar gives it in `broker.conf`; Vela's own follow the same
+//! form. Its value comes from the first of: a flag in kebab case (`--max-message-size`), an
+//! environment variable (`VELA_MAX_MESSAGE_SIZE`), Pulsar's forms of configuration ([`Conf`]), and
+//! its default. See [`resolve`].
 //!
-//! A dynamic setting may be set while the broker runs. That value overrides all others, also after a restart, until it
-//! is deleted: see [`DYNAMIC`].
+//! A dynamic setting may be set while the broker runs. That value overrides all others, also after
+//! a restart, until it is deleted: see [`DYNAMIC`].
 //!
 //! This crate is stable in part: what a program needs to start a broker, as `vela_broker::config`.
 
@@ -48,10 +49,11 @@ pub use value::{
     QuotaPolicy, ReplicationStart, SchemaStrategy, Switch, Sync, TopicType, Uring, Value,
 };
 
-/// The prefix of dynamic overrides in the metadata store: `config/NAME` holds the value as it was written.
+/// The key prefix of dynamic overrides in the metadata store. `config/NAME` holds the value exactly
+/// as it was submitted.
 pub const DYNAMIC: &str = "config/";
 
-/// The definition of a setting by its Pulsar name.
+/// Returns the definition of a setting, given its Pulsar-style name.
 #[must_use]
 pub fn definition(name: &str) -> Option<&'static Definition> {
     DEFINITIONS

@@ -1,4 +1,4 @@
-//! Settings that name listeners.
+//! The value types of the settings `advertisedListeners` and `bindAddresses`.
 
 use super::Value;
 use crate::endpoints::Endpoint;
@@ -18,7 +18,8 @@ fn show(endpoints: &[Endpoint]) -> String {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AdvertisedListeners(pub Vec<Endpoint>);
 
-/// Checks that each listener has one address per scheme, and that no two listeners share an address.
+/// Checks that each listener has one address per scheme, and that no two listeners share an
+/// address.
 fn advertised(endpoints: &[Endpoint]) -> Result<(), String> {
     for (index, each) in endpoints.iter().enumerate() {
         if each.port == 0 {
@@ -61,7 +62,7 @@ impl Value for AdvertisedListeners {
     }
 }
 
-/// Further addresses that the broker listens on, each for a listener.
+/// Additional addresses that the broker listens on, each bound to a listener.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BindAddresses(pub Vec<Endpoint>);
 
@@ -87,7 +88,7 @@ impl Value for BindAddresses {
 mod tests {
     use crate::{Definition, resolve};
 
-    /// What a start with this setting says.
+    /// Returns the error message of a startup with this setting value.
     fn refused(name: &'static str, value: &'static str) -> String {
         let flag = move |each: &'static Definition| (each.name == name).then(|| value.to_owned());
         match resolve(&flag, &|_| None) {

@@ -5,22 +5,23 @@ use super::Settings;
 /// Pulsar's default `managedLedgerOffloadDeletionLagMs`.
 const DELETION_LAG_MS: i64 = 4 * 3_600_000;
 
-/// When the closed ledgers of a topic leave the disk. `None` leaves a value to the next level; a negative one is "never".
+/// The thresholds at which a topic's closed ledgers are offloaded from the local disk. `None`
+/// inherits a value from the next policy level, and a negative value means never.
 #[derive(Copy, Clone, Debug, Default, Eq, PartialEq)]
 pub struct OffloadPolicy {
-    /// Bytes of the newest ledgers that stay.
+    /// Number of bytes of the newest ledgers that stay on the local disk.
     pub bytes: Option<i64>,
-    /// Seconds after its closing at which a ledger is offloaded.
+    /// Seconds after a ledger is closed at which it is offloaded.
     pub seconds: Option<i64>,
-    /// Milliseconds for which it then stays on the disk.
+    /// Milliseconds for which an offloaded ledger stays on the local disk.
     pub lag_ms: Option<i64>,
 }
 
 impl OffloadPolicy {
-    /// The broker's policy.
+    /// Returns the broker-level policy from the settings.
     ///
     /// # Errors
-    /// A text for the operator if a setting is no whole number.
+    /// Returns a message for the operator if a setting is not an integer.
     pub fn of(settings: &Settings) -> Result<Self, String> {
         let number = |name: &str, text: &Option<String>| {
             let parse = |text: &String| {
@@ -41,7 +42,7 @@ impl OffloadPolicy {
         })
     }
 
-    /// This policy, with the values of `other` where it has none.
+    /// Returns this policy, with unset values taken from `other`.
     #[must_use]
     pub fn or(self, other: Self) -> Self {
         Self {
@@ -51,7 +52,8 @@ impl OffloadPolicy {
         }
     }
 
-    /// Whether a ledger leaves the disk that was closed `age_ms` ago, and has so many `bytes` with all newer ones.
+    /// Returns whether to remove a ledger from the local disk, given that it was closed `age_ms`
+    /// ago and that it and all newer ledgers total `bytes`.
     #[must_use]
     pub fn offloads(&self, age_ms: u64, bytes: u64) -> bool {
         let limit = |value: Option<i64>| u64::try_from(value?).ok();

@@ -1,24 +1,25 @@
-//! Java's properties files, as `java.util.Properties` reads them: `name = value`, `name: value` or `name value`.
+//! Parses Java properties files as `java.util.Properties` does: `name = value`, `name: value` or
+//! `name value`.
 
-/// The whitespace of the format.
+/// The characters that the properties format treats as whitespace.
 const BLANK: [char; 3] = [' ', '\t', '\u{c}'];
 
-/// One `name = value`.
+/// One `name = value` entry of a properties file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Property {
     /// The line on which the property begins, counted from 1.
     pub line: usize,
     /// The text before the first unescaped `=`, `:` or blank.
     pub name: String,
-    /// The rest, without blanks around it.
+    /// The text after the separator, with surrounding whitespace removed.
     pub value: String,
 }
 
-/// All properties of a text whose lines end with LF, in their order. A name may be repeated.
+/// Parses all properties, in order, from a text with LF line endings. A name may be repeated.
 ///
 /// # Errors
-/// The line, and a text for the operator, if a `\u` is not followed by four hexadecimal digits. The format has no other
-/// errors.
+/// Returns the line number and a message for the operator if a `\u` is not followed by four
+/// hexadecimal digits. The format has no other errors.
 pub(super) fn properties(text: &str) -> Result<Vec<Property>, (usize, String)> {
     let mut found = Vec::new();
     let mut lines = text.lines().zip(1..);
@@ -48,7 +49,8 @@ pub(super) fn properties(text: &str) -> Result<Vec<Property>, (usize, String)> {
     Ok(found)
 }
 
-/// Whether the line ends with an unescaped backslash, so that the next line continues it.
+/// Returns whether the line ends with an unescaped backslash, so that it continues on the next
+/// line.
 fn is_continued(line: &str) -> bool {
     let before = line.trim_end_matches('\\');
     (line.len() - before.len()) % 2 == 1
@@ -115,8 +117,8 @@ mod tests {
         found.map(|each| (each.name, each.value)).collect()
     }
 
-    /// The right values are those of `java.util.Properties` in Java 25, without the blanks at the end, which Pulsar
-    /// cuts off.
+    /// The expected values are those of `java.util.Properties` in Java 25, without trailing
+    /// whitespace, which Pulsar trims.
     #[test]
     fn a_text_says_what_it_says_to_java() {
         for (text, expected) in [

@@ -1,7 +1,8 @@
-//! Pulsar's defaults of settings that Vela does not have. They distinguish a setting that the operator has changed from
-//! one that a stock configuration file merely lists.
+//! Pulsar's defaults for settings that Vela does not have. They are used to tell a setting that the
+//! operator changed from a setting that a stock configuration file merely lists.
 
-/// Whether `value` differs from Pulsar's default; `None` if the default of this setting is not known.
+/// Returns whether `value` differs from Pulsar's default, or `None` if this setting's default is
+/// unknown.
 pub(super) fn differs(name: &str, value: &str) -> Option<bool> {
     let mut rows = include_str!("pulsar_defaults.txt").lines();
     let default = rows.find_map(|row| row.strip_prefix(name)?.strip_prefix('='))?;

@@ -17,7 +17,7 @@ A *cluster-wide* setting should be the same on all brokers of a cluster; the oth
 [Configuring](configuring.md) explains where values come from.
 ";
 
-/// The text as the content of a cell: without the characters that Markdown would interpret.
+/// Escapes text for a Markdown table cell.
 fn cell(text: &str) -> String {
     text.trim().replace('|', "\\|").replace('*', "\\*")
 }

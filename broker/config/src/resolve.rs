@@ -1,4 +1,4 @@
-//! Where the value of each setting comes from: flag, environment, file, default.
+//! Resolves each setting's value from its sources: flag, environment variable, file or default.
 
 use super::conf::{Conf, on_a_line};
 use super::{DEFINITIONS, Definition, Settings, cluster};
@@ -6,16 +6,17 @@ use crate::endpoints::{HTTPS, PULSAR_TLS};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Where a value was found. The first of these that has one wins.
+/// The source of a setting's value. The first source in this list that has a value wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// The command line.
+    /// A command-line flag.
     Flag,
-    /// The environment variable `VELA_...`, or else the one that Pulsar's images take, `PULSAR_PREFIX_...`.
+    /// The environment variable `VELA_...`, or else `PULSAR_PREFIX_...` as used by Pulsar's
+    /// container images.
     Environment,
-    /// A configuration file of Pulsar.
+    /// A Pulsar configuration file.
     File,
-    /// Built in.
+    /// The built-in default.
     Default,
 }
 
@@ -30,18 +31,19 @@ impl fmt::Display for Source {
     }
 }
 
-/// The source of each value of a [`Settings`]. It takes no part in comparisons: settings are equal if their values are.
+/// The source of each value in a [`Settings`]. Ignored in comparisons: settings are equal if their
+/// values are equal.
 #[derive(Debug, Clone, Default)]
 pub struct Sources(BTreeMap<&'static str, Source>);
 
 impl Sources {
-    /// The source of a setting.
+    /// Returns the source of a setting.
     #[must_use]
     pub fn of(&self, name: &str) -> Source {
         self.0.get(name).copied().unwrap_or(Source::Default)
     }
 
-    /// Notes the source of a setting.
+    /// Records the source of a setting.
     pub fn set(&mut self, name: &'static str, source: Source) {
         self.0.insert(name, source);
     }
@@ -56,13 +58,14 @@ impl PartialEq for Sources {
 /// Looks up the text of a setting in one source.
 pub type Lookup<'a> = dyn Fn(&'static Definition) -> Option<String> + 'a;
 
-/// The default `maxPendingPublishRequestsPerConnection` in a cluster, where a receipt takes up to a tenth of a second.
+/// The default `maxPendingPublishRequestsPerConnection` in a cluster, where a receipt can take up
+/// to 100 ms.
 const CLUSTER_PENDING_PUBLISHES: u64 = 50_000;
 
-/// All values and where each came from.
+/// The resolved settings, with the source of each value.
 #[derive(Debug, Clone)]
 pub struct Effective {
-    /// The values.
+    /// The resolved values.
     pub settings: Settings,
     /// One source per entry of [`DEFINITIONS`], in that order.
     pub sources: Vec<Source>,
@@ -74,19 +77,19 @@ pub struct Effective {
     "setting {name} cannot be \"{value}\" (from {place}): allowed is {allowed}; correct it or leave it out, the default is {default}"
 )]
 pub struct SettingError {
-    /// Pulsar's name of the setting.
+    /// The setting's Pulsar-style name.
     pub name: &'static str,
-    /// The text that was found.
+    /// The invalid value.
     pub value: String,
-    /// The flag, variable or line that has the value.
+    /// The flag, environment variable or file line that contains the value.
     pub place: String,
-    /// What would be allowed.
+    /// A description of the allowed values.
     pub allowed: String,
     /// The default, as text.
     pub default: String,
 }
 
-/// Finds every setting's value: the flag's, else the environment's, else the default.
+/// Resolves every setting's value from its flag, else its environment variable, else its default.
 ///
 /// # Errors
 /// [`SettingError`] for the first value that is not allowed.
@@ -94,7 +97,7 @@ pub fn resolve(flags: &Lookup<'_>, environment: &Lookup<'_>) -> Result<Effective
     resolve_with(flags, environment, &Conf::default())
 }
 
-/// As [`resolve`], with `conf` as the source after flags and environment.
+/// Like [`resolve`], with `conf` as an additional source after flags and environment variables.
 ///
 /// # Errors
 /// [`SettingError`] for the first value that is not allowed.
@@ -116,7 +119,7 @@ pub fn resolve_with(
             if text.contains("${") && !cluster::PULSAR_NAMES.contains(&definition.name) {
                 let fault =
                     "nothing is put in for ${...}, here as in Pulsar: write the value itself";
-                // As the setting shows it, which hides a secret.
+                // Show the value in the setting's display form, which hides secrets.
                 let shown = definition
                     .set(&mut settings, text)
                     .then(|| definition.get(&settings));
@@ -155,7 +158,8 @@ pub fn resolve_with(
     Ok(Effective { settings, sources })
 }
 
-/// An empty value in Pulsar's forms means the default. But if a TLS port is set, it turns off the plain port.
+/// Handles an empty port in Pulsar-style configuration. An empty value normally means the default,
+/// but if a TLS port is set, it disables the plain port.
 fn turn_off_plain_port(name: &str, settings: &mut Settings) {
     let (plain, tls, scheme) = match name {
         "brokerServicePort" => (
@@ -279,7 +283,8 @@ mod tests {
                 assert_eq!(value(text), plain, "{name} = {text}");
             }
         }
-        // Neither a size nor a time, no whole number of the setting's unit, or out of its bounds.
+        // Invalid values: a unit on a setting that is neither a size nor a duration, a fraction of
+        // the setting's unit, or a value out of range.
         for (name, value, part) in [
             (
                 "bufferMemory",

@@ -1,9 +1,10 @@
-//! Which settings the brokers of a cluster should have in common.
+//! Classifies settings as cluster-wide, which all brokers should share, or local to one broker.
 
 use super::Definition;
 use super::groups::position;
 
-/// Settings that describe one process, its machine or its own load. A name that ends with `*` is a prefix.
+/// Settings that describe one process, its machine or its own load. A name that ends with `*` is a
+/// prefix.
 const LOCAL: &str = "\
     brokerServicePort* webServicePort* bindAddress* advertised* internalListenerName corePorts statusFilePath \
     maxHttpServerConnections httpServerIdleTimeout webSocketSessionIdleTimeoutMillis webSocketPingDurationSeconds \
@@ -20,7 +21,8 @@ const LOCAL: &str = "\
     storageUrl offload* managedLedgerOffload* s3ManagedLedgerOffload* gcsManagedLedgerOffload* \
     metadataStore* journal* replicationEnabled brokerClient* etcd* settingsRevision functionWorkerWebServiceURL";
 
-/// Settings that say who may do what, and how topics behave. Those must not change when a shard moves.
+/// Settings that control permissions and topic behavior. They must be equal on all brokers, so that
+/// nothing changes when a shard moves.
 const CLUSTER_WIDE: &str = "\
     clusterName loadBalancerEnabled loadBalancerSheddingGracePeriodMinutes backup* enablePackagesManagement packages* \
     httpMaxRequest* httpAllowedOrigins webSocketServiceEnabled webSocketMaxTextFrameSize \
@@ -45,13 +47,13 @@ const CLUSTER_WIDE: &str = "\
     managedLedgerCursorBackloggedThreshold subscribeThrottlingRatePerConsumer subscribeRatePeriodPerConsumerInSecond";
 
 impl Definition {
-    /// Whether all brokers of a cluster should have the same value.
+    /// Returns whether all brokers of a cluster should have the same value.
     #[must_use]
     pub fn is_cluster_wide(&self) -> bool {
         position(CLUSTER_WIDE, self).is_some()
     }
 
-    /// Whether each broker of a cluster may have a value of its own.
+    /// Returns whether each broker of a cluster may have its own value.
     #[must_use]
     pub fn is_local(&self) -> bool {
         position(LOCAL, self).is_some()

@@ -1,16 +1,17 @@
-//! Settings whose value must not be shown.
+//! Setting types whose values must not be displayed.
 
 use super::Value;
 use std::fmt;
 
 const HIDDEN: &str = "********";
-/// The parameters of a URL whose values are shown.
+/// The URL query parameters whose values are safe to display.
 const HARMLESS: &str = "host hostaddr port dbname user passfile options application_name connect_timeout channel_binding \
     ssl sslmode sslnegotiation sslrootcert sslcrl sslcert sslkey sslsni target_session_attrs cluster";
 
-/// A URL without anything that may be a password, even if it is malformed or the password has unescaped separators:
-/// what lies between the user and the last `@`, and all that follows the name of a parameter for a password.
-/// Also a port that is no number, and the values from the first parameter on that is not known to be harmless.
+/// Masks everything in a URL that could be a password, even if the URL is malformed or the password
+/// contains unescaped separators. Masks the text between the user name and the last `@`, everything
+/// after a password parameter's name, a non-numeric port, and all values from the first parameter
+/// that is not known to be harmless.
 #[must_use]
 pub fn hide_passwords(url: &str) -> String {
     let lower = url.to_ascii_lowercase();
@@ -40,7 +41,8 @@ pub fn hide_passwords(url: &str) -> String {
     shown
 }
 
-/// Where the value of the first parameter begins that may be a misspelt password.
+/// Returns the offset of the first unknown parameter's value, which could be a password under a
+/// misspelled name.
 fn unknown_value(url: &str) -> Option<usize> {
     let mut at = url.find('?')? + 1;
     for pair in url.get(at..)?.split('&') {
@@ -55,20 +57,21 @@ fn unknown_value(url: &str) -> Option<usize> {
     None
 }
 
-/// Whether a database's URL reads like a user and a password whose host was left out.
+/// Returns whether a database URL has a non-numeric port, which suggests `user:password` with the
+/// host omitted.
 fn has_bad_port(url: &str) -> bool {
     let servers = url.split(['/', '?']).nth(2).unwrap_or_default().split(',');
     let mut ports = servers.filter_map(|it| Some(it.rsplit(']').next()?.split_once(':')?.1));
     crate::is_database_url(url) && ports.any(|it| it.parse::<u16>().is_err())
 }
 
-/// A key or a password file, or its location. It is displayed only if it is a `file:` URL, because a bare path cannot
-/// be distinguished from base64.
+/// A key or a password file, or its location. The value is displayed only if it is a `file:` URL,
+/// because a bare path cannot be distinguished from base64.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(String);
 
 impl Secret {
-    /// The value, if there is one.
+    /// Returns the secret value, or `None` if it is empty.
     #[must_use]
     pub fn expose(&self) -> Option<&str> {
         Some(self.0.as_str()).filter(|text| !text.is_empty())
@@ -104,21 +107,22 @@ impl Value for Secret {
     }
 }
 
-/// A password, or `file:///PATH` of a file that holds it. Only the second form is displayed.
+/// A password, or the `file:///PATH` of a file that contains it. Only the file form is displayed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Password(Secret);
 
 impl Password {
-    /// Whether there is one.
+    /// Returns whether a password is configured.
     #[must_use]
     pub fn is_set(&self) -> bool {
         self.0.expose().is_some()
     }
 
-    /// The password. That of a file is read anew, and has no line break at its end.
+    /// Returns the password. A password file is read on each call, and trailing line breaks are
+    /// removed.
     ///
     /// # Errors
-    /// A text for the operator if the file cannot be read.
+    /// Returns a message for the operator if the file cannot be read.
     pub fn read(&self) -> Result<String, String> {
         let text = self.0.expose().unwrap_or_default();
         let Some(path) = text.strip_prefix("file:") else {
@@ -152,7 +156,8 @@ impl Value for Password {
     }
 }
 
-/// The parameters of a client's authentication plugin. They are displayed only if they are a `file:` URL.
+/// The parameters of a client's authentication plugin. They are displayed only if they are a
+/// `file:` URL.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginParameters(pub Secret);
 

@@ -1,24 +1,25 @@
 //! Schema compatibility strategies.
 
-/// Compatibility strategies (Pulsar documentation, "Schema compatibility").
+/// A schema compatibility strategy, as described in Pulsar's documentation under "Schema
+/// compatibility".
 #[derive(Copy, Clone, Eq, PartialEq, Hash, Debug, Default)]
 pub enum Strategy {
-    /// No schema may follow another.
+    /// Every schema change is rejected.
     AlwaysIncompatible,
-    /// Any schema may follow another.
+    /// Every schema change is allowed.
     AlwaysCompatible,
-    /// The new schema reads what the last one wrote.
+    /// The new schema must be able to read data written with the previous schema.
     Backward,
-    /// The last schema reads what the new one writes.
+    /// The previous schema must be able to read data written with the new schema.
     Forward,
-    /// The new schema and the last one each read what the other writes.
+    /// The new schema and the previous schema must each be able to read the other's data.
     #[default]
     Full,
-    /// The new schema reads what any earlier one wrote.
+    /// The new schema must be able to read data written with any earlier schema.
     BackwardTransitive,
-    /// Every earlier schema reads what the new one writes.
+    /// Every earlier schema must be able to read data written with the new schema.
     ForwardTransitive,
-    /// The new schema and every earlier one each read what the other writes.
+    /// The new schema and every earlier schema must each be able to read the other's data.
     FullTransitive,
 }
 
@@ -35,21 +36,22 @@ impl Strategy {
         (Strategy::FullTransitive, "FULL_TRANSITIVE"),
     ];
 
-    /// The strategy with a name such as `FULL`. `None` for `UNDEFINED` and unknown names, for which the default
-    /// applies.
+    /// Returns the strategy with a name such as `FULL`. Returns `None` for `UNDEFINED` and unknown
+    /// names, for which the default applies.
     pub fn from_name(name: &str) -> Option<Strategy> {
         let mut all = Self::NAMES.iter();
         all.find(|(_, own)| *own == name).map(|(found, _)| *found)
     }
 
-    /// The strategy's name.
+    /// Returns the strategy's Pulsar name.
     pub fn name(self) -> &'static str {
         let mut all = Self::NAMES.iter();
         all.find(|(own, _)| *own == self)
             .map_or("UNDEFINED", |(_, name)| name)
     }
 
-    /// Whether a new schema must be compatible with all earlier ones, not only the last.
+    /// Returns whether a new schema must be compatible with all earlier schemas, not only the
+    /// latest.
     pub fn is_transitive(self) -> bool {
         matches!(
             self,
@@ -57,7 +59,7 @@ impl Strategy {
         )
     }
 
-    /// Whether the new schema must read what an old one wrote.
+    /// Returns whether the new schema must be able to read data written with an old schema.
     pub fn new_reads_old(self) -> bool {
         matches!(
             self,
@@ -68,7 +70,7 @@ impl Strategy {
         )
     }
 
-    /// Whether an old schema must read what the new one writes.
+    /// Returns whether an old schema must be able to read data written with the new schema.
     pub fn old_reads_new(self) -> bool {
         matches!(
             self,

@@ -1,22 +1,22 @@
-//! Which types subscriptions may have.
+//! Subscription types, and sets of allowed subscription types.
 
 use crate::Value;
 
 /// The type of a subscription.
 #[derive(Copy, Clone, Eq, PartialEq, Debug)]
 pub enum SubType {
-    /// One consumer.
+    /// Only one consumer may be connected.
     Exclusive,
-    /// Any number of consumers; each message is delivered to one of them.
+    /// Any number of consumers may be connected, and each message is delivered to one of them.
     Shared,
-    /// One of several consumers is active, and another replaces it when it disconnects.
+    /// One of several consumers is active, and another consumer takes over when it disconnects.
     Failover,
-    /// As `Shared`, and the messages of a key are delivered to one consumer in order.
+    /// Like `Shared`, but all messages with the same key are delivered to one consumer in order.
     KeyShared,
 }
 
 impl SubType {
-    /// The name as the protocol spells it.
+    /// Returns the type's name as spelled in the protocol.
     pub fn name(self) -> &'static str {
         match self {
             SubType::Exclusive => "Exclusive",
@@ -39,7 +39,7 @@ const TYPES: [SubType; 4] = [
 pub struct SubTypes(u8);
 
 impl SubTypes {
-    /// Every type.
+    /// The set of all subscription types.
     pub const ALL: SubTypes = SubTypes(15);
 
     fn bit(kind: SubType) -> u8 {
@@ -51,7 +51,7 @@ impl SubTypes {
         }
     }
 
-    /// The types that the field `name` of a policy document lists.
+    /// Reads the subscription types listed in the field `name` of a policy document.
     pub fn read(policies: &serde_json::Value, name: &str) -> SubTypes {
         let listed = policies.get(name).and_then(serde_json::Value::as_array);
         let listed = listed
@@ -64,12 +64,12 @@ impl SubTypes {
         }))
     }
 
-    /// Whether a type is allowed.
+    /// Returns whether a subscription type is allowed.
     pub fn allow(self, kind: SubType) -> bool {
         self.0 == 0 || self.0 & SubTypes::bit(kind) != 0
     }
 
-    /// The types of `self`, or `others` if it names none.
+    /// Returns `self`, or `others` if `self` is empty.
     pub fn or(self, others: SubTypes) -> SubTypes {
         if self.0 == 0 { others } else { self }
     }

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 fn names_flags_and_variables_are_unique_and_derive_from_each_other() {
     let mut seen = HashSet::new();
     for definition in DEFINITIONS {
-        // camelCase of the field is the name, but for Pulsar's capital "MB".
+        // A setting's name is its field name in camelCase, except for Pulsar's uppercase "MB".
         let camel: String = definition
             .field
             .split('_')
@@ -74,7 +74,7 @@ fn a_negative_number_turns_off_every_limit_that_zero_turns_off() {
             );
         }
     }
-    // Here 0 deletes everything.
+    // A negative retention size must not be mapped to 0, because 0 would delete everything.
     let retention = definition("defaultRetentionSizeInMB").unwrap();
     assert!(!retention.set(&mut Settings::default(), "-2"));
 }

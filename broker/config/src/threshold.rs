@@ -2,12 +2,12 @@
 
 use super::Value;
 
-/// A limit; `None` stands for any negative number.
+/// A limit that may be disabled. `None` stands for any negative number.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Threshold<T>(pub Option<T>);
 
 impl<T: Default> Threshold<T> {
-    /// The limit; 0 = none.
+    /// Returns the limit, or 0 if there is no limit.
     pub fn get(self) -> T {
         self.0.unwrap_or_default()
     }

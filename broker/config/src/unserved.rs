@@ -1,11 +1,13 @@
-//! Settings of Apache Pulsar that Vela does not have, and which of their values deserve a warning.
+//! Apache Pulsar settings that Vela does not support, and the values of those settings that deserve
+//! a warning.
 //!
-//! A name that becomes a setting of Vela is no longer checked against these lists.
+//! Once Vela implements a setting, its name is no longer checked against these lists.
 
-/// The Java classes that compare schemas. Vela always does what Pulsar's default ones do.
+/// The Pulsar setting that lists the schema compatibility checker classes. Vela always behaves like
+/// Pulsar's default checkers.
 const CHECKERS: &str = "schemaRegistryCompatibilityCheckers";
 
-/// Settings that enable or limit something that users notice, unless they are off.
+/// Pulsar settings that enable or limit user-visible behavior, unless they are turned off.
 const FEATURES: &[&str] = &[
     "additionalServlets",
     "bootstrapNamespaces",
@@ -29,26 +31,28 @@ const FEATURES: &[&str] = &[
     "webServiceHaProxyProtocolEnabled",
 ];
 
-/// Settings that users notice unless they have this value, which is Pulsar's default.
+/// Pulsar settings that change user-visible behavior unless they have the listed value, which is
+/// Pulsar's default.
 const DEFAULTS: &[(&str, &str)] = &[
     ("openIDFallbackDiscoveryMode", "DISABLED"),
     ("topicLevelPoliciesEnabled", "true"),
 ];
 
-/// Whether the value turns a setting off: empty, `false`, or a number that is not above 0.
+/// Returns whether a value turns a setting off: empty, `false`, or a number that is 0 or less.
 pub(super) fn is_off(value: &str) -> bool {
     value.is_empty()
         || value.eq_ignore_ascii_case("false")
         || value.parse::<f64>().is_ok_and(|number| number <= 0.0)
 }
 
-/// Whether the setting is in these lists. If so, it is reported only when it [requests a feature](requests_feature).
+/// Returns whether a setting is in `FEATURES` or `DEFAULTS`. Such a setting is reported only if it
+/// [requests a feature](requests_feature).
 pub(super) fn known(name: &str) -> bool {
     let defaults = DEFAULTS.iter().map(|(known, _)| known);
     FEATURES.iter().chain(defaults).any(|known| *known == name)
 }
 
-/// Whether a setting requests a feature that users will miss.
+/// Returns whether a setting's value requests a feature that Vela lacks and that users would miss.
 pub(super) fn requests_feature(name: &str, value: &str) -> bool {
     match DEFAULTS.iter().find(|(known, _)| *known == name) {
         Some((_, usual)) => !value.eq_ignore_ascii_case(usual),
@@ -57,8 +61,8 @@ pub(super) fn requests_feature(name: &str, value: &str) -> bool {
     }
 }
 
-/// Whether a list of classes is Pulsar's default, in any order. Files of older releases lack the checker of `EXTERNAL`
-/// schemas.
+/// Returns whether a list of checker classes equals Pulsar's default, in any order. Files from
+/// older Pulsar releases lack the checker for `EXTERNAL` schemas.
 fn are_default_checkers(list: &str) -> bool {
     let mut types: Vec<&str> = list
         .split(',')

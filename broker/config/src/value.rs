@@ -1,16 +1,16 @@
-//! The types a setting can have, and how their values are written.
+//! The value types of settings, and their text formats.
 
 use crate::Strategy;
 
-/// A type of setting: text to value and back.
+/// The value type of a setting, which can be parsed from text and formatted as text.
 pub trait Value: Sized {
-    /// The value of `text`, or `None` if it is not allowed.
+    /// Parses `text`. Returns `None` if the value is invalid or outside `range`.
     fn parse(text: &str, range: Option<(u64, u64)>) -> Option<Self>;
-    /// The value as text that [`Value::parse`] reads.
+    /// Formats the value as text that [`Value::parse`] accepts.
     fn show(&self) -> String;
-    /// The allowed values, for the operator.
+    /// Describes the allowed values, for messages to the operator.
     fn allowed(range: Option<(u64, u64)>) -> String;
-    /// What is wrong with a text that [`Value::parse`] refuses, if there is a more exact explanation.
+    /// Returns a more specific explanation of why [`Value::parse`] rejects a text, if there is one.
     fn fault(_: &str) -> Option<String> {
         None
     }
@@ -148,7 +148,7 @@ impl Value for String {
     }
 }
 
-/// Empty text is `None`.
+/// An optional string. Empty text is `None`.
 impl Value for Option<String> {
     fn parse(text: &str, _: Option<(u64, u64)>) -> Option<Self> {
         Some((!text.is_empty()).then(|| text.to_owned()))
@@ -201,9 +201,9 @@ choices! {
 choices! {
     /// Which inactive topics are deleted.
     InactiveTopicMode {
-        /// Those without subscriptions.
+        /// Delete inactive topics that have no subscriptions.
         NoSubscriptions = "delete_when_no_subscriptions",
-        /// Those whose subscriptions have no backlog.
+        /// Delete inactive topics whose subscriptions have no backlog.
         CaughtUp = "delete_when_subscriptions_caught_up",
     }
 }
@@ -211,17 +211,17 @@ choices! {
 choices! {
     /// What happens when a backlog reaches its quota.
     QuotaPolicy {
-        /// Producers are refused, and their clients keep what they could not send.
+        /// Producers are rejected, and their clients hold the unsent messages.
         Hold = "producer_request_hold",
-        /// Producers are refused, and their clients fail what they could not send.
+        /// Producers are rejected, and their clients fail the unsent messages.
         Exception = "producer_exception",
-        /// The oldest messages count as acknowledged.
+        /// The oldest messages are evicted from the backlog, as if acknowledged.
         Evict = "consumer_backlog_eviction",
     }
 }
 
 impl QuotaPolicy {
-    /// The policy's effect, for the operator.
+    /// Describes the policy's effect, for messages to the operator.
     #[must_use]
     pub fn effect(self) -> &'static str {
         match self {
@@ -232,31 +232,31 @@ impl QuotaPolicy {
 }
 
 choices! {
-    /// Which schemas of a topic may follow one another.
+    /// The value of the `schemaCompatibilityStrategy` setting.
     SchemaStrategy {
-        /// As FULL.
+        /// No strategy is set. Behaves like `FULL`.
         Undefined = "UNDEFINED",
-        /// No schema may follow another.
+        /// Every schema change is rejected.
         AlwaysIncompatible = "ALWAYS_INCOMPATIBLE",
-        /// Any schema may follow another.
+        /// Every schema change is allowed.
         AlwaysCompatible = "ALWAYS_COMPATIBLE",
-        /// The new schema reads what the last one wrote.
+        /// The new schema must be able to read data written with the previous schema.
         Backward = "BACKWARD",
-        /// The last schema reads what the new one writes.
+        /// The previous schema must be able to read data written with the new schema.
         Forward = "FORWARD",
-        /// Backward and forward.
+        /// Both backward and forward compatible with the previous schema.
         Full = "FULL",
-        /// The new schema reads what any earlier one wrote.
+        /// The new schema must be able to read data written with any earlier schema.
         BackwardTransitive = "BACKWARD_TRANSITIVE",
-        /// Every earlier schema reads what the new one writes.
+        /// Every earlier schema must be able to read data written with the new schema.
         ForwardTransitive = "FORWARD_TRANSITIVE",
-        /// Backward and forward.
+        /// Both backward and forward compatible with every earlier schema.
         FullTransitive = "FULL_TRANSITIVE",
     }
 }
 
 impl SchemaStrategy {
-    /// Pulsar's name of the value.
+    /// Returns Pulsar's name for the strategy.
     #[must_use]
     pub fn name(self) -> &'static str {
         Strategy::from(self).name()
@@ -279,7 +279,7 @@ impl From<SchemaStrategy> for Strategy {
 }
 
 impl InactiveTopicMode {
-    /// Pulsar's name of the value.
+    /// Returns Pulsar's name for the mode.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -290,19 +290,19 @@ impl InactiveTopicMode {
 }
 
 choices! {
-    /// Where a new replicator starts.
+    /// The position at which a new replicator starts.
     ReplicationStart {
-        /// After the last entry of its topic.
+        /// Start after the topic's last entry.
         Latest = "latest",
-        /// At the oldest entry that its topic has.
+        /// Start at the topic's oldest entry.
         Earliest = "earliest",
     }
 }
 
 choices! {
-    /// When written blocks are synced.
+    /// When log writes are synced to disk.
     Sync {
-        /// A block is committed only when it is synced.
+        /// A log write (block) is committed only after it is synced.
         Always = "always",
         /// Sync in the background, at least every `syncIntervalMillis`.
         Interval = "interval",
@@ -312,7 +312,7 @@ choices! {
 }
 
 choices! {
-    /// Form of the log lines.
+    /// The format of log output.
     LogFormat {
         /// Human-readable lines.
         Text = "text",
@@ -328,11 +328,11 @@ choices! {
         Error = "error",
         /// Events that may need an operator.
         Warn = "warn",
-        /// What an operator wants to know.
+        /// Normal events that are of interest to an operator.
         Info = "info",
-        /// What helps to find a fault.
+        /// Details that help to diagnose a problem.
         Debug = "debug",
-        /// Everything.
+        /// All events, in full detail.
         Trace = "trace",
     }
 }
@@ -340,11 +340,11 @@ choices! {
 choices! {
     /// Whether io_uring is used.
     Uring {
-        /// If it is available.
+        /// Use io_uring if it is available.
         Auto = "auto",
-        /// Required: without it the broker does not start.
+        /// Require io_uring. The broker does not start without it.
         On = "on",
-        /// Not used.
+        /// Never use io_uring.
         Off = "off",
     }
 }
@@ -354,7 +354,7 @@ choices! {
     Switch {
         /// Enabled.
         On = "on",
-        /// Not used.
+        /// Disabled.
         Off = "off",
     }
 }
@@ -373,12 +373,12 @@ impl Value for vela_limiter::Mode {
     }
 }
 
-/// A size in MiB, one derived from other settings, or no limit.
+/// A buffer size: a number of MiB, a size derived from other settings, or unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BufferSize {
-    /// Derived from other settings.
+    /// The size is derived from other settings.
     Auto,
-    /// A size in MiB; 0 or less: no limit.
+    /// A size in MiB. 0 or less means unlimited.
     MiB(i64),
 }
 
@@ -405,7 +405,7 @@ impl Value for BufferSize {
 /// A size in MiB that is derived from other settings unless it is set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CacheSize {
-    /// Derived from other settings.
+    /// The size is derived from other settings.
     Auto,
     /// A size in MiB.
     MiB(u64),
@@ -434,9 +434,9 @@ impl Value for CacheSize {
 /// Whether each core listens on a port of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CorePorts {
-    /// Only the shared port.
+    /// Cores have no ports of their own, only the shared port.
     Off,
-    /// Core i listens on this port plus i; 0: each on any free port.
+    /// Core i listens on this port plus i. With 0, each core listens on any free port.
     From(u16),
 }
 
@@ -444,7 +444,7 @@ impl Value for CorePorts {
     fn parse(text: &str, _: Option<(u64, u64)>) -> Option<Self> {
         match text.to_ascii_lowercase().as_str() {
             "off" | "false" => Some(Self::Off),
-            // What the bare flag means: any free ports.
+            // The flag without a value is parsed as `true`, and means any free ports.
             "on" | "true" => Some(Self::From(0)),
             number => number.parse().ok().map(Self::From),
         }

@@ -1,4 +1,5 @@
-//! `vela allow-settings`: lets a weaker configuration start that cannot be edited, as after a rollback.
+//! `vela allow-settings`: permits starting with weaker guarded settings when the configuration
+//! cannot be edited, for example after a rollback.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,24 +8,26 @@ use super::profile::BESIDE_PLAIN_PORT;
 use super::{Record, Values};
 use crate::{Settings, definition};
 
-/// Values of guarded settings that an operator has confirmed.
+/// Weaker values of guarded settings (those that protect stored data) that an operator has
+/// explicitly allowed.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Allowance {
     values: Values,
-    /// When it was stored, milliseconds since 1970.
+    /// The time at which the allowance was stored, in milliseconds since the Unix epoch.
     at: u64,
-    /// Only in the stored form: the record's own values of these settings.
+    /// The settings record's original values for the allowed settings. Set only in the stored form.
     recorded: Values,
 }
 
 impl Allowance {
-    /// For so long the leader of a cluster keeps it. Kubernetes tries a refused pod every 5 minutes.
+    /// Minutes for which a cluster's leader keeps an allowance. Kubernetes retries a failing pod
+    /// every 5 minutes.
     pub const MINUTES: u64 = 15;
 
-    /// Reads arguments of the form `NAME=VALUE`.
+    /// Parses arguments of the form `NAME=VALUE`.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// Returns a message for the operator.
     pub fn parse<'a>(arguments: impl IntoIterator<Item = &'a str>) -> Result<Self, String> {
         let form = "write each setting as NAME=VALUE, as the refused start has printed it";
         let mut allowance = Self::default();
@@ -39,10 +42,10 @@ impl Allowance {
         Ok(allowance)
     }
 
-    /// The `stored` record with this allowance in the place of any other.
+    /// Returns the `stored` settings record with this allowance replacing any previous allowance.
     ///
     /// # Errors
-    /// A text for the operator.
+    /// Returns a message for the operator.
     pub fn apply(&self, stored: Option<&[u8]>, at: u64) -> Result<Vec<u8>, String> {
         let stored = stored.ok_or(
             "there is no record of settings here: give the broker's --data-dir, or its --storage-url, \
@@ -54,7 +57,7 @@ impl Allowance {
         Ok(record.encode())
     }
 
-    /// Whether a setting may go from the `old` values to the `new` ones.
+    /// Returns whether this allowance permits the setting of `guard` to change from `old` to `new`.
     pub(super) fn admits(&self, guard: &Guard, old: &Values, new: &Values) -> bool {
         self.values.get(guard.name).is_some_and(|allowed| {
             let weakest = guard.weakest(text(old, guard.name), allowed);
@@ -62,12 +65,14 @@ impl Allowance {
         })
     }
 
-    /// The time is that of another machine, and may be ahead.
+    /// Returns whether the allowance is still valid. Its timestamp comes from another machine's
+    /// clock, and may be in the future.
     pub(super) fn holds(&self, wall_ms: u64) -> bool {
         wall_ms.abs_diff(self.at) < Self::MINUTES * 60_000
     }
 
-    /// The stored form. Versions of format 9 drop it unread, so the record's `values` are weakened for them.
+    /// Returns the stored form of the allowance. Releases with storage format 9 ignore allowances,
+    /// so the allowed values are also written into the record's `values`.
     pub(super) fn fold_into(&self, values: &mut Values) -> Self {
         let mut stored = self.clone();
         for guard in GUARDS {
@@ -87,7 +92,7 @@ impl Allowance {
     }
 }
 
-/// The shell command that allows the `new` values of these settings.
+/// Returns the `vela allow-settings` command that allows the `new` values of these settings.
 pub(super) fn command<'a>(guards: impl Iterator<Item = &'a Guard>, new: &Values) -> String {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "-_.,:/".contains(it);
     let argument = |Guard { name, .. }: &Guard| match text(new, name) {
@@ -98,7 +103,7 @@ pub(super) fn command<'a>(guards: impl Iterator<Item = &'a Guard>, new: &Values)
     format!("vela allow-settings{arguments}")
 }
 
-/// A value as a [`Profile`](super::Profile) has it.
+/// Normalizes a value to the form used in a [`Profile`](super::Profile).
 fn recorded_value(name: &str, text: &str) -> Result<String, String> {
     let is_fingerprint = |key: &&str| key.starts_with("fingerprint:");
     match (name, text) {

@@ -1,30 +1,31 @@
-//! The settings whose change can open or delete stored data, and the direction in which it does.
+//! The guarded settings, whose change can expose or delete stored data, and the direction in which
+//! each change is dangerous.
 
 use super::Values;
 use std::collections::BTreeSet;
 
 use self::Weaker::{Added, AddedOrEmpty, Lower, LowerAboveZero, Not, To, Without};
 
-/// Which change of a value protects or keeps less.
+/// The kind of change that weakens a setting, so that it protects or retains less data.
 #[derive(Clone, Copy)]
 enum Weaker {
-    /// From this value to any other.
+    /// A change from this value to any other value.
     Not(&'static str),
-    /// From any other value to this.
+    /// A change from any other value to this value.
     To(&'static str),
-    /// A list gets an item.
+    /// Adding an item to a list.
     Added,
-    /// The same, or the list becomes empty, which allows everything.
+    /// Adding an item to a list, or emptying the list, which allows everything.
     AddedOrEmpty,
-    /// A list loses this item.
+    /// Removing this item from a list.
     Without(&'static str),
-    /// A number falls. A negative one is infinite.
+    /// Lowering a number. A negative number counts as infinite.
     Lower,
-    /// The same, and 0 is infinite too.
+    /// Lowering a number. Zero and negative numbers count as infinite.
     LowerAboveZero,
 }
 
-/// Whether a setting has an effect on stored data, given the recorded values and the new ones.
+/// Returns whether a setting affects stored data, given the recorded values and the new values.
 type Matters = fn(&Values, &Values) -> bool;
 
 pub(super) struct Guard {
@@ -86,9 +87,9 @@ pub(super) static GUARDS: &[Guard] = &[
     guard("backlogQuotaDefaultLimitGB", LowerAboveZero, evicts),
     guard("backlogQuotaDefaultLimitSecond", LowerAboveZero, evicts),
     guard("topicCompactionRetainNullKey", OFF, always),
-    // Consumers would acknowledge messages that are meant for others.
+    // Without the filter, consumers would acknowledge messages that are meant for other consumers.
     guard("entryFilterNames", Without("jms"), always),
-    // Consumers stop at a stored message above the limit, or discard it.
+    // With a lower limit, consumers would stop at a larger stored message, or discard it.
     guard("maxMessageSize", Lower, always),
     guard("backupRetentionSeconds", Lower, continues_backup),
 ];
@@ -102,7 +103,8 @@ pub(super) fn list(items: BTreeSet<&str>) -> String {
 }
 
 impl Guard {
-    /// Whether the `new` values open or delete, through this setting, what the `old` ones did not.
+    /// Returns whether changing this setting from `old` to `new` exposes or deletes data that was
+    /// previously protected.
     pub(super) fn is_weakened(&self, old: &Values, new: &Values) -> bool {
         let both = old.get(self.name).zip(new.get(self.name));
         both.is_some_and(|(old, new)| self.is_weaker(old, new)) && (self.matters)(old, new)
@@ -124,10 +126,11 @@ impl Guard {
         }
     }
 
-    /// The strictest value that neither of the two weakens.
+    /// Returns the strictest value that admits both `a` and `b`, so that neither counts as a
+    /// weakening.
     pub(super) fn weakest(&self, a: &str, b: &str) -> String {
         match (self.is_weaker(a, b), self.is_weaker(b, a)) {
-            // Only lists can each be weaker than the other.
+            // Only lists can each be weaker than the other. Their union admits both.
             (true, true) => list(&items(a) | &items(b)),
             (true, false) => b.to_owned(),
             (false, _) => a.to_owned(),
@@ -183,7 +186,8 @@ fn deletes_topics(_: &Values, new: &Values) -> bool {
         && text(new, "brokerCloseInactiveTopicsEnabled") != "true"
 }
 
-/// A duration of 0 stands for the time between two checks.
+/// Returns whether inactive topics would be deleted sooner. An inactivity duration of 0 means the
+/// check interval.
 fn deletes_topics_sooner(old: &Values, new: &Values) -> bool {
     let checks_sooner = number(new, CHECK_SECONDS) < number(old, INACTIVE_SECONDS);
     deletes_topics(old, new) && (text(new, INACTIVE_SECONDS) != "0" || checks_sooner)

@@ -1,5 +1,5 @@
-//! The metadata's record of how the stored data is protected and how long it is kept. A start that would weaken it is
-//! refused, unless the change is deliberate.
+//! The stored record of the settings that determine how data is protected and how long it is kept.
+//! A startup that would weaken those settings is rejected, unless the change is deliberate.
 
 mod allowance;
 mod guards;
@@ -19,29 +19,32 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The key of the [`Record`] in the metadata store.
 pub const KEY: &str = "settings";
-/// The name under which a record keeps the last `tokenSecretKey` that came from the folder `auth`.
+/// The name under which a record keeps the last `tokenSecretKey` that came from the data
+/// directory's `auth` folder.
 const BOOTSTRAP_KEY: &str = "bootstrapKey";
 
-/// Values as text, by the names of their settings.
+/// Setting values as text, by setting name.
 pub type Values = BTreeMap<String, String>;
 
-/// The guarded settings that were last in force. In a cluster each has the weakest value of any broker.
+/// The stored values of the guarded settings (those that protect stored data) that were last in
+/// effect. In a cluster, each has the weakest value of any broker.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
 #[serde(default)]
 pub struct Record {
-    /// The highest `settingsRevision`.
+    /// The highest `settingsRevision` seen so far.
     revision: u64,
-    /// Brokers of a cluster wrote it. After a migration it is still that of the single broker.
+    /// Whether brokers of a cluster wrote the record. Right after a migration, the record is still
+    /// the single broker's.
     cluster: bool,
-    /// A setting that is missing is not guarded.
+    /// The recorded values. A setting that is missing here is not guarded.
     values: Values,
-    /// The settings that a single broker had from a flag or a variable.
+    /// The settings that a single broker got from a flag or an environment variable.
     flags: BTreeSet<String>,
     allowance: Option<Allowance>,
 }
 
 impl Definition {
-    /// Whether the [`Record`] guards this setting.
+    /// Returns whether this setting is protected against accidental weakening by the [`Record`].
     #[must_use]
     pub fn is_guarded(&self) -> bool {
         GUARDS.iter().any(|guard| guard.name == self.name)
@@ -49,7 +52,8 @@ impl Definition {
 }
 
 impl Record {
-    /// What the folder `auth` says of a data directory that has no record.
+    /// Returns the record implied by the `auth` folder, for a data directory that has no stored
+    /// record.
     #[must_use]
     pub fn of_bootstrap() -> Self {
         let on = |name: &str| (name.to_owned(), true.to_string());
@@ -61,7 +65,7 @@ impl Record {
         }
     }
 
-    /// The record of a cluster that has exactly these brokers.
+    /// Returns the record for a cluster that consists of exactly these brokers.
     pub fn of_members<'a>(members: impl IntoIterator<Item = &'a Profile>) -> Self {
         let mut record = Self {
             cluster: true,
@@ -73,10 +77,11 @@ impl Record {
         record
     }
 
-    /// The stored record for a copy of the data, which is a cluster or a single broker's directory.
+    /// Adapts a stored record for a copy of the data. The copy is a cluster if `is_cluster` is set,
+    /// or else a single broker's directory.
     #[must_use]
     pub fn for_copy(stored: &[u8], is_cluster: bool) -> Vec<u8> {
-        // A start refuses a record that it cannot read.
+        // Copy an unreadable record unchanged. Startup will reject it.
         let Ok(mut record) = Self::decode(stored) else {
             return stored.to_vec();
         };
@@ -85,14 +90,15 @@ impl Record {
         record.values.remove("backupRetentionSeconds");
         record.allowance = None;
         if record.cluster && !is_cluster {
-            // A cluster does not record which values were flags, so no file may weaken any.
+            // A cluster does not record which values came from flags. Treat all as flags, so that a
+            // configuration file cannot weaken any.
             record.flags = record.values.keys().cloned().collect();
             record.cluster = false;
         }
         record.encode()
     }
 
-    /// The stored form, which is JSON. Equal records have equal bytes.
+    /// Encodes the record as JSON. Equal records encode to equal bytes.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut values = self.values.clone();
@@ -112,7 +118,8 @@ impl Record {
         Ok(record)
     }
 
-    /// This record with the allowance of the `stored` one, unless that has run out.
+    /// Returns this record with the allowance from the `stored` record, unless that allowance has
+    /// expired.
     #[must_use]
     pub fn with_allowance_of(self, stored: Option<&[u8]>, wall_ms: u64) -> Self {
         let allowance = stored.and_then(|it| Self::decode(it).ok()?.allowance);
@@ -122,11 +129,13 @@ impl Record {
         }
     }
 
-    /// Decides on the start of a broker, given the `stored` record and the dynamic `overrides`. Returns the record to
-    /// store before the broker serves, unless that is the stored one.
+    /// Decides whether a broker may start, given the `stored` record and the dynamic `overrides`.
+    /// Returns the record to store before the broker starts serving, or `None` if the stored record
+    /// is unchanged.
     ///
     /// # Errors
-    /// A text for the operator that names each setting at fault, and the ways to go on.
+    /// Returns a message for the operator that names each weakened setting and explains how to
+    /// proceed.
     pub fn admit(
         stored: Option<&[u8]>,
         overrides: &Values,
@@ -203,8 +212,8 @@ impl Record {
         ))
     }
 
-    /// Whether the operator has asked for the value, and has not just lost a setting. That is not enough in a cluster,
-    /// where one broker may have an outdated configuration.
+    /// Returns whether the operator set the value explicitly, rather than losing a setting by
+    /// accident. Always false in a cluster, where one broker may have an outdated configuration.
     fn is_stated(&self, name: &str, settings: &Settings, profile: &Profile) -> bool {
         if self.cluster {
             return false;
@@ -216,26 +225,30 @@ impl Record {
         let has_alternate = settings.token_alternate_secret_key.expose().is_some();
         match (settings.sources.of(name), name) {
             (Source::Flag | Source::Environment, _) => true,
-            // Pulsar's files list every setting, which a forgotten flag uncovers.
+            // Pulsar's files list every setting, so a file's value may take effect only because a
+            // flag was forgotten.
             (Source::File, _) => !self.flags.contains(name),
-            // A new key in the folder `auth` is a renewal. The one that a configured key has replaced is not.
+            // A new key in the `auth` folder is a deliberate renewal. Falling back to the bootstrap
+            // key that a configured key replaced is not.
             (Source::Default, "tokenSecretKey") => {
                 has_alternate || !items(text(&self.values, BOOTSTRAP_KEY)).contains(value)
             }
-            // `authenticationBootstrap` fills these in, also in place of the operator's own.
+            // `authenticationBootstrap` fills in these settings, even where the operator's own
+            // values were lost.
             (Source::Default, "superUserRoles" | "authenticationProviders")
                 if settings.sources.of("authenticationEnabled") != Source::Default =>
             {
                 text(&self.values, name).is_empty()
             }
-            // An alternate key, or a value from a program that embeds the broker.
+            // A non-default value without a source comes from an alternate key, or from a program
+            // that embeds the broker.
             (Source::Default, _) => {
                 definition(name).is_some_and(|it| it.get(&Settings::default()) != value)
             }
         }
     }
 
-    /// Weakens the record as far as is needed to admit `member`.
+    /// Weakens the record just enough to admit a broker with the profile `member`.
     fn include(&mut self, member: &Profile) {
         self.revision = self.revision.max(member.revision);
         for guard in GUARDS {
@@ -247,7 +260,8 @@ impl Record {
         }
     }
 
-    /// Takes the values of a single broker. Those of the backup outlast a start without one.
+    /// Replaces the record's values with a single broker's. The backup settings are kept if the
+    /// broker starts without a backup.
     fn replace(&mut self, settings: &Settings, profile: &Profile) {
         self.revision = self.revision.max(profile.revision);
         self.allowance = None;
@@ -267,7 +281,7 @@ impl Record {
     }
 }
 
-/// The values that are in force. An override that is invalid has no effect.
+/// Returns `values` with the dynamic overrides applied. An invalid override is ignored.
 fn overridden(values: &Values, overrides: &Values) -> Values {
     let (mut values, mut parsed) = (values.clone(), Settings::default());
     for (name, text) in overrides {

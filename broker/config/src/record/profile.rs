@@ -1,4 +1,4 @@
-//! The settings of one broker in the form in which they are compared.
+//! One broker's settings in the normalized form that is used to compare them.
 
 use super::Values;
 use super::guards::{items, list};
@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// The value of `tlsRequireTrustedClientCertOnConnect` while clients can avoid it.
+/// The recorded value of `tlsRequireTrustedClientCertOnConnect` if clients can bypass it through a
+/// port without TLS.
 pub(super) const BESIDE_PLAIN_PORT: &str = "true beside a port without TLS";
 
-/// The cluster-wide settings, except that an alternate key counts as one more key of its kind.
+/// The settings that are compared between brokers: all cluster-wide settings except the alternate
+/// token keys, which are merged with the primary key of their kind.
 static COMPARED: LazyLock<Vec<&Definition>> = LazyLock::new(|| {
     let shared = DEFINITIONS.iter().filter(|it| it.is_cluster_wide());
     shared
@@ -19,18 +21,19 @@ static COMPARED: LazyLock<Vec<&Definition>> = LazyLock::new(|| {
         .collect()
 });
 
-/// What authentication has made of its settings. Their text does not tell: one path may hold different keys.
+/// The authentication providers and keys that are actually in effect. The settings' text is not
+/// enough, because the same path may hold different keys.
 #[derive(Clone, Debug, Default)]
 pub struct Trust {
-    /// The short names of the providers.
+    /// The short names of the authentication providers.
     pub providers: Vec<&'static str>,
     /// The fingerprints of the secret keys whose tokens are accepted.
     pub secret_keys: Vec<String>,
-    /// Those of the public keys.
+    /// The fingerprints of the public keys whose tokens are accepted.
     pub public_keys: Vec<String>,
 }
 
-/// The cluster-wide and guarded settings that a broker was started with. It holds no secret.
+/// The cluster-wide and guarded settings with which a broker was started. Contains no secrets.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 pub struct Profile {
     pub(super) revision: u64,
@@ -40,14 +43,14 @@ pub struct Profile {
 /// A cluster-wide setting on which brokers disagree.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Difference {
-    /// The setting.
+    /// The setting's name.
     pub name: &'static str,
-    /// Each value, with the brokers that have it.
+    /// Each distinct value, with the names of the brokers that have it.
     pub brokers: BTreeMap<String, Vec<String>>,
 }
 
 impl Profile {
-    /// The profile of a broker with these settings.
+    /// Builds the profile of a broker with these settings.
     #[must_use]
     pub fn new(settings: &Settings, trust: &Trust) -> Self {
         let mut values = Values::new();
@@ -78,7 +81,8 @@ impl Profile {
         }
     }
 
-    /// The settings on which these brokers disagree. A broker whose version lacks a setting is left out for it.
+    /// Returns the settings on which these brokers disagree. A broker whose version lacks a setting
+    /// is ignored for that setting.
     #[must_use]
     pub fn differences(members: &[(String, Self)]) -> Vec<Difference> {
         let difference = |name: &'static str| {
@@ -109,7 +113,8 @@ fn has_plain_port(settings: &Settings) -> bool {
         || further.any(|it| it.scheme == PULSAR || it.scheme == HTTP)
 }
 
-/// Whether a port without TLS is open by its default, which a file may repeat.
+/// Returns whether a port without TLS is open only by default, or by a configuration file that
+/// repeats the default.
 pub(super) fn has_forgotten_port(settings: &Settings) -> bool {
     let default = Settings::default();
     let is_left_out = |name| matches!(settings.sources.of(name), Source::Default | Source::File);

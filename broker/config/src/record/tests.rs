@@ -12,7 +12,8 @@ const AUDIENCE: &str =
     "authenticationEnabled=true authenticationProviders=token tokenAudienceClaim=aud";
 const EVICT: &str = "backlogQuotaDefaultRetentionPolicy=consumer_backlog_eviction";
 
-/// Each guarded setting: a strict value, a weak one, and the settings with which it matters.
+/// For each guarded setting: its name, a strict value, a weak value, and the other settings needed
+/// for it to have an effect.
 #[rustfmt::skip]
 const CASES: &[(&str, &str, &str, &str)] = &[
     ("tlsRequireTrustedClientCertOnConnect", "true", "false", "brokerServicePort=off webServicePort=off"),
@@ -54,7 +55,8 @@ const CASES: &[(&str, &str, &str, &str)] = &[
     ("backupRetentionSeconds", "604800", "86400", "storageUrl=s3://b/p"),
 ];
 
-/// The other cluster-wide settings of security and retention. Forgetting one neither opens nor deletes anything more.
+/// The cluster-wide security and retention settings that are not guarded, because omitting them
+/// neither exposes nor deletes more data.
 const UNGUARDED: &str = "\
     authenticationRefreshCheckSeconds strictAuthMethod proxyRoles tokenAllowedClockSkewSeconds tokenAlternateSecretKey \
     tokenAlternatePublicKey openIDKeySetUrl openIDRequireIssuersUseHttps openIDAcceptedTimeLeewaySeconds \
@@ -116,7 +118,7 @@ impl Site {
         Ok(profile)
     }
 
-    /// Runs the command that the refusal of a start names.
+    /// Runs the `vela allow-settings` command that the rejected startup suggests.
     fn allow(&mut self, flags: &str) {
         let refusal = self.start(flags).expect_err(flags);
         let (_, arguments) = refusal.split_once("vela allow-settings ").unwrap();
@@ -194,7 +196,8 @@ fn a_cluster_takes_each_weaker_value_only_with_a_higher_revision() {
         for flags in [&confirmed, &strict, &confirmed] {
             site.start(flags).unwrap();
         }
-        // The way back needs no confirmation, and holds once all brokers have gone it.
+        // Returning to the strict value needs no confirmation, and is enforced once all brokers
+        // have returned to it.
         let member = site.start(&format!("{strict} settingsRevision=1")).unwrap();
         site.has_members(&[&member]);
         assert!(

@@ -1,5 +1,5 @@
-//! The table of settings. Each subject has a file with a macro that appends its rows to those of the subjects before
-//! it, so that all of them make one flat [`Settings`].
+//! The table of all settings. Each group has a file with a macro that appends its rows to those of
+//! the preceding groups, so that together they form one flat [`Settings`] struct.
 
 #[macro_use]
 mod authentication;
@@ -53,14 +53,16 @@ macro_rules! settings {
     )+) => {
         /// The value of every setting, as plain data.
         ///
-        /// Build it from its default: `Settings { data_dir, ..Settings::default() }`. Each new setting adds a field, so a
-        /// literal or a pattern without `..` does not compile with later releases.
+        /// Build it from its default: `Settings { data_dir, ..Settings::default() }`. Each new
+        /// setting adds a field, so a literal or a pattern without `..` does not compile with later
+        /// releases.
         #[derive(Clone, PartialEq)]
         pub struct Settings {
             $( $(#[doc = $doc])+ pub $field: $type, )+
-            /// Where the values came from.
+            /// The source of each value.
             pub sources: Sources,
-            /// No setting: the broker inside `vela undelete` shows policies, and applies none.
+            /// Not a user setting. Set for the internal broker of `vela undelete`, which shows
+            /// policies but enforces none.
             #[doc(hidden)]
             pub ignores_policies: bool,
         }
@@ -109,7 +111,7 @@ settings! {[
     functions
 ]}
 
-/// By the definitions, which hide secrets.
+/// Formats the values through their definitions, which hide secrets.
 impl std::fmt::Debug for Settings {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let values = DEFINITIONS.iter().map(|it| (it.field, it.get(self)));

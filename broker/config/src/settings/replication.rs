@@ -1,11 +1,12 @@
-//! Geo-replication and migration: how the broker reaches other clusters, and what it does there.
+//! Settings of geo-replication and cluster migration.
 
 macro_rules! replication { ($($before:tt)*) => { settings! { $($before)*
-    /// Connect to other clusters. Turn it off in a copy whose original still runs: replicators then keep their backlogs.
+    /// Connect to other clusters. Turn this off in a copy of a cluster whose original is still
+    /// running. Replicators then keep their backlogs.
     replication_enabled: bool = true,
     "replicationEnabled";
 
-    /// Where a new replicator starts in its topic.
+    /// Position in its topic at which a new replicator starts.
     replication_start_at: ReplicationStart = ReplicationStart::Latest,
     "replicationStartAt", dynamic;
 
@@ -13,23 +14,26 @@ macro_rules! replication { ($($before:tt)*) => { settings! { $($before)*
     create_topic_to_remote_cluster_for_replication: bool = true,
     "createTopicToRemoteClusterForReplication", dynamic;
 
-    /// Entries that one replicator sends per second, unless a policy sets a rate. 0 or less: no limit.
+    /// Maximum number of entries that one replicator sends per second, unless a policy sets a rate.
+    /// 0 or less: no limit.
     dispatch_throttling_rate_per_replicator_in_msg: Threshold<u64> = Threshold(Some(0)),
     "dispatchThrottlingRatePerReplicatorInMsg" in 0..=2147483647 as "messages/second", dynamic;
 
-    /// Bytes that one replicator sends per second, unless a policy sets a rate. 0 or less: no limit.
+    /// Maximum number of bytes that one replicator sends per second, unless a policy sets a rate. 0
+    /// or less: no limit.
     dispatch_throttling_rate_per_replicator_in_byte: Threshold<u64> = Threshold(Some(0)),
     "dispatchThrottlingRatePerReplicatorInByte" in 0..=9223372036854775807 as "bytes/second", dynamic;
 
-    /// Carry the positions of replicated subscriptions to the other clusters.
+    /// Replicate the positions of replicated subscriptions to the other clusters.
     enable_replicated_subscriptions: bool = true,
     "enableReplicatedSubscriptions";
 
-    /// Time for which the acknowledgments of a replicated subscription are gathered, and between two snapshots for Pulsar.
+    /// Interval over which a replicated subscription's acknowledgments are batched, and between the
+    /// snapshots used with Pulsar clusters.
     replicated_subscriptions_snapshot_frequency_millis: u64 = 1000,
     "replicatedSubscriptionsSnapshotFrequencyMillis" in 1..=2147483647 as "milliseconds", dynamic;
 
-    /// How long a snapshot waits for the other clusters.
+    /// Time that a replicated subscription snapshot waits for responses from the other clusters.
     replicated_subscriptions_snapshot_timeout_seconds: u64 = 30,
     "replicatedSubscriptionsSnapshotTimeoutSeconds" in 1..=2147483647 as "seconds", dynamic;
 
@@ -37,23 +41,25 @@ macro_rules! replication { ($($before:tt)*) => { settings! { $($before)*
     cluster_migration_auto_resource_creation: bool = true,
     "clusterMigrationAutoResourceCreation", dynamic;
 
-    /// Use TLS to all other clusters, whatever their records say.
+    /// Use TLS for all other clusters, regardless of their cluster metadata.
     broker_client_tls_enabled: bool = false,
     "brokerClientTlsEnabled";
 
-    /// PEM file of the certificate that the broker shows to a cluster whose record names none.
+    /// PEM file with the client certificate that the broker presents to a cluster whose metadata
+    /// specifies none.
     broker_client_certificate_file_path: Option<String> = None,
     "brokerClientCertificateFilePath";
 
-    /// PEM file of the private key of that certificate.
+    /// PEM file with the private key for brokerClientCertificateFilePath.
     broker_client_key_file_path: Option<String> = None,
     "brokerClientKeyFilePath";
 
-    /// How the broker authenticates to a cluster whose record has no credentials: token, basic, tls, oauth2, or Pulsar's class names of these.
+    /// How the broker authenticates to a cluster whose metadata has no credentials: token, basic,
+    /// tls, oauth2, or their Pulsar class names.
     broker_client_authentication_plugin: Option<String> = None,
     "brokerClientAuthenticationPlugin";
 
-    /// The parameters of that plugin, as in Pulsar.
+    /// Parameters of brokerClientAuthenticationPlugin, in the same format as in Pulsar.
     broker_client_authentication_parameters: PluginParameters = PluginParameters::default(),
     "brokerClientAuthenticationParameters";
 }}}
