@@ -1,7 +1,9 @@
-//! TLS handshakes, on threads of their own: a signature takes as long as a core needs for hundreds of messages. A core,
-//! or the thread of HTTP, gets the socket when the handshake is over.
+//! Runs TLS handshakes on dedicated threads, because one signature takes as long as a core needs
+//! for hundreds of messages. A core or the HTTP thread gets the socket once the handshake is
+//! complete.
 //!
-//! [`Unauthenticated`](crate::unauthenticated::Unauthenticated) bounds their number and their time.
+//! [`Unauthenticated`](crate::unauthenticated::Unauthenticated) limits the number and duration of
+//! handshakes.
 
 use super::unauthenticated::{Pending, source_of};
 use crate::tls::{Tls, TlsSession};
@@ -16,16 +18,17 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use vela_limiter::MemoryLimiter;
 
-/// Cores for each handshake thread.
+/// Number of broker cores per TLS handshake thread.
 const CORES_PER_THREAD: u16 = 2;
-/// Addresses are hashed to this many queues, which take turns: a client waits for a few handshakes of each address that
-/// floods the broker, not for all of them.
+/// Number of round-robin queues to which client addresses are hashed. A client then waits for only
+/// a few handshakes of each address that floods the broker, not for all of them.
 const QUEUES: usize = 256;
 
-/// The handshake threads. Dropping this closes the connections whose handshakes are in progress.
+/// The TLS handshake threads. Dropping this value closes the connections whose handshakes are in
+/// progress.
 pub struct Handshakes {
     runtime: Runtime,
-    /// The handle for other threads.
+    /// The handle through which other threads submit handshakes.
     pub handshaker: Arc<Handshaker>,
 }
 
@@ -35,24 +38,26 @@ enum Protocol {
     Https,
 }
 
-/// A handle on the threads for TLS handshakes.
+/// A handle for running TLS handshakes on the handshake threads.
 pub struct Handshaker {
     runtime: Handle,
     tls: Arc<Tls>,
     limiter: Arc<MemoryLimiter>,
-    /// Each queue has a permit per thread, so that clients that share one address can use all threads.
+    /// Each queue has a permit per thread, so that clients that share one address can use all
+    /// threads.
     queues: [Semaphore; QUEUES],
     hasher: RandomState,
 }
 
 impl Handshakes {
-    /// Starts the threads, which also renew the certificates.
+    /// Starts the handshake threads, which also reload the certificates periodically.
     pub fn start(tls: Arc<Tls>, limiter: Arc<MemoryLimiter>, cores: u16) -> io::Result<Self> {
         let threads = cores.div_ceil(CORES_PER_THREAD).max(1).into();
         let runtime = Builder::new_multi_thread()
             .worker_threads(threads)
             .thread_name("vela-tls")
-            // The defaults suit tasks of microseconds: new connections would wait before they even reach the queues.
+            // tokio's defaults suit tasks that take microseconds. With them, new connections would
+            // wait before even reaching the fair queues.
             .global_queue_interval(1)
             .event_interval(8)
             .on_thread_start(|| {
@@ -76,15 +81,15 @@ impl Handshakes {
         })
     }
 
-    /// Runs a task on these threads.
+    /// Runs a task on the handshake threads.
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.runtime.spawn(task);
     }
 }
 
 impl Handshaker {
-    /// Does the handshake of a connection of the binary protocol; `None` if it fails. To be run by
-    /// [`Handshakes::spawn`].
+    /// Performs the TLS handshake of a binary protocol connection. Returns `None` if it fails. Must
+    /// be run through [`Handshakes::spawn`].
     pub async fn binary(
         &self,
         socket: &Arc<TcpStream>,
@@ -98,8 +103,9 @@ impl Handshaker {
         outcome.ok()
     }
 
-    /// Performs the handshake for HTTPS; `None` if it fails. Dropping the future cancels the handshake when its thread
-    /// next polls it. `permit` is kept until then, so that sockets cannot pile up there.
+    /// Performs the TLS handshake of an HTTPS connection. Returns `None` if it fails. Dropping the
+    /// future cancels the handshake the next time its thread polls it. `permit` is held until then,
+    /// so that sockets cannot pile up on the handshake threads.
     pub async fn https(
         self: Arc<Self>,
         socket: TcpStream,
@@ -126,7 +132,8 @@ impl Handshaker {
         peer: SocketAddr,
         pending: Option<&Pending>,
     ) -> io::Result<Box<TlsSession>> {
-        // Hashed by protocol too, so that probes are not delayed by a flood of clients from the same address.
+        // Include the protocol in the hash, so that HTTPS health probes are not delayed by a flood
+        // of binary protocol clients from the same address.
         let hash = self.hasher.hash_one((protocol, source_of(peer.ip())));
         #[allow(
             clippy::indexing_slicing,
@@ -144,13 +151,15 @@ impl Handshaker {
                 true => Interest::WRITABLE,
                 false => Interest::READABLE,
             };
-            // Cleared before the attempt, so that nothing that happens during it is missed.
+            // Clear the readiness before the attempt, so that no event during the attempt is
+            // missed.
             socket.ready(interest).await?.clear_ready();
             let _turn = queue.acquire().await;
             if pending.is_some_and(Pending::is_evicted) {
                 return Err(io::ErrorKind::ConnectionAborted.into());
             }
-            // Yields with the permit held, so that handshakes from this address queue up and other addresses proceed.
+            // Yields with the permit held, so that handshakes from this address queue up and other
+            // addresses proceed.
             tokio::task::yield_now().await;
             match session.handshake(&**stream) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -169,9 +178,10 @@ async fn refresh(tls: Arc<Tls>) {
     }
 }
 
-/// Lets the calling task wait for a shared socket, without spending a second descriptor on it.
+/// Registers a shared socket with the tokio reactor, without using a second file descriptor.
 #[allow(unsafe_code)]
 fn register(socket: Arc<TcpStream>) -> io::Result<AsyncFd<Arc<TcpStream>>> {
-    // SAFETY: the result owns a reference to the stream, so the descriptor stays open and the same while it lives.
+    // SAFETY: the result owns a reference to the stream, so the descriptor stays open and the same
+    // while it lives.
     Ok(unsafe { AsyncFd::register(socket) }?)
 }

@@ -1,4 +1,5 @@
-//! Connection security: authentication providers, TLS, and the bound on connections that have not authenticated.
+//! Connection security: authentication providers, TLS, and the limits on connections that have not
+//! authenticated.
 //!
 //! This crate is internal: any release may change its API.
 

@@ -1,7 +1,9 @@
-//! Connections that are in their TLS handshake or have not authenticated: bounded in number and in age.
+//! Limits the number and age of connections that are in their TLS handshake or have not
+//! authenticated.
 //!
-//! At a bound the new connection is admitted and an older one is closed. Refusing the new one would let an attacker
-//! that holds all slots lock out every client, while an honest client needs its slot for a few round trips only.
+//! At a limit, the new connection is admitted and an older connection is closed. Rejecting new
+//! connections instead would let an attacker who holds all slots lock out every client, whereas an
+//! honest client needs its slot for only a few round trips.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,7 +14,8 @@ use std::time::{Duration, Instant};
 use vela_base::invariant::subtract;
 use vela_config::Settings;
 
-/// Seconds from accepting a connection to the end of its handshake and authentication. Then it is closed.
+/// Seconds that a connection has, from being accepted, to complete its handshake and
+/// authentication. After that, the connection is closed.
 const TIMEOUT_SECONDS: u64 = 10;
 /// How long a connection may take to authenticate.
 pub const TIMEOUT: Duration = Duration::from_secs(TIMEOUT_SECONDS);
@@ -20,11 +23,11 @@ pub const TIMEOUT: Duration = Duration::from_secs(TIMEOUT_SECONDS);
 /// The metrics of unauthenticated connections.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UnauthenticatedCounts {
-    /// Connections now.
+    /// Current number of unauthenticated connections.
     pub open: u64,
-    /// Connections closed to make room for newer ones, since the start.
+    /// Number of connections closed to make room for newer connections, since startup.
     pub evicted: u64,
-    /// Connections closed because they timed out, since the start.
+    /// Number of connections closed because they timed out, since startup.
     pub timed_out: u64,
 }
 
@@ -37,31 +40,34 @@ struct Registration {
 #[derive(Default)]
 struct Registry {
     last_id: u64,
-    /// By id, which is the order of arrival.
+    /// The connections by id. Ids increase in order of arrival.
     entries: BTreeMap<u64, Registration>,
     by_source: HashMap<IpAddr, BTreeSet<u64>>,
-    /// For each source, its number of connections and its oldest. The last source is the next to lose one.
+    /// For each source address, its number of connections and its oldest connection's id. The last
+    /// entry is the next to be evicted.
     ranking: BTreeSet<(usize, Reverse<u64>)>,
-    /// Connections that were told to close and still exist.
+    /// Number of evicted connections that have not closed yet.
     closing: usize,
     counts: UnauthenticatedCounts,
 }
 
-/// The registry of unauthenticated connections. A connection touches it only on arrival and when it authenticates.
+/// The registry of unauthenticated connections. A connection accesses the registry only when it
+/// arrives and when it authenticates.
 pub struct Unauthenticated {
     max: usize,
     max_per_source: usize,
     state: Mutex<Registry>,
 }
 
-/// One connection's slot. Dropped when the connection authenticates or closes.
+/// One unauthenticated connection's slot in the registry. Dropped when the connection authenticates
+/// or closes.
 pub struct Pending {
     all: Arc<Unauthenticated>,
     id: u64,
 }
 
 impl Unauthenticated {
-    /// With the bounds of the settings, but for no more than `ceiling` connections.
+    /// Creates a registry with the limits from the settings, capped at `ceiling` connections.
     pub fn new(settings: &Settings, ceiling: usize) -> Arc<Self> {
         Arc::new(Self {
             max: ceiling
@@ -76,7 +82,8 @@ impl Unauthenticated {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a connection. `close` is called if the connection is evicted, and must make its owner drop it soon.
+    /// Registers a connection. `close` is called if the connection is evicted, and must cause its
+    /// owner to drop the connection soon.
     pub fn admit(
         self: &Arc<Self>,
         address: IpAddr,
@@ -102,7 +109,8 @@ impl Unauthenticated {
         };
         state.entries.insert(id, entry);
         state.change_source(source, |ids| ids.insert(id));
-        // No system call under a lock that cores take.
+        // Unlock before closing the evicted connection: no system call may run under a lock that
+        // cores take.
         drop(state);
         if let Some(victim) = victim {
             (victim.close)();
@@ -113,7 +121,7 @@ impl Unauthenticated {
         }
     }
 
-    /// Closes the connections that have timed out, and returns the time until the next one does.
+    /// Closes the connections that have timed out, and returns the time until the next timeout.
     pub fn expire(&self, now: Instant) -> Option<Duration> {
         loop {
             let mut state = self.state();
@@ -128,12 +136,12 @@ impl Unauthenticated {
         }
     }
 
-    /// Whether so many evicted connections still exist that no more should be accepted for the moment.
+    /// Returns whether so many evicted connections are still closing that accepting should pause.
     pub fn is_congested(&self) -> bool {
         self.state().closing > self.max / 4
     }
 
-    /// Open, evicted and timed-out connections, for metrics.
+    /// Returns the numbers of open, evicted and timed-out connections, for metrics.
     pub fn counts(&self) -> UnauthenticatedCounts {
         let state = self.state();
         UnauthenticatedCounts {
@@ -169,7 +177,8 @@ impl Registry {
 }
 
 impl Pending {
-    /// Whether the connection was told to close, so that work for it is wasted.
+    /// Returns whether the connection has been evicted, so that further work for it would be
+    /// wasted.
     pub fn is_evicted(&self) -> bool {
         !self.all.state().entries.contains_key(&self.id)
     }
@@ -190,7 +199,8 @@ impl fmt::Debug for Pending {
     }
 }
 
-/// What counts as one address. An IPv6 host can choose any address of its /64.
+/// Returns the source that per-address limits apply to: an IPv4 address, or an IPv6 /64, because an
+/// IPv6 host can choose any address in its /64.
 pub fn source_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
@@ -205,7 +215,8 @@ mod tests {
     use super::*;
     use std::sync::mpsc::{Receiver, channel};
 
-    /// Admits these to four places, three for one address. The receiver names those that are closed, by position.
+    /// Admits connections from `addresses` to a registry with four slots, at most three per
+    /// address. The receiver yields the index of each evicted connection.
     fn admit(addresses: &[&str]) -> (Arc<Unauthenticated>, Vec<Pending>, Receiver<usize>) {
         let settings = Settings {
             max_unauthenticated_connections_per_ip: 3,

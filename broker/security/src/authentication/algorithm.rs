@@ -2,7 +2,7 @@
 
 use clap::ValueEnum;
 
-/// A value of `alg`. `none` is not among them.
+/// A supported value of a JWT's `alg` header. `none` is deliberately not supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "verbatim")]
 pub(super) enum Algorithm {
@@ -20,7 +20,7 @@ pub(super) enum Algorithm {
     ES512,
 }
 
-/// The kind of key that an algorithm takes.
+/// The kind of key that a signature algorithm uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeyType {
     Secret,

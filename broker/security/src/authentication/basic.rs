@@ -1,8 +1,9 @@
-//! The basic provider: user and password.
+//! The basic authentication provider: user name and password.
 //!
-//! Password hashes are slow by design, and unauthenticated clients decide how many are computed. So one thread with a
-//! bounded queue computes them all, and sleeps after each wrong password. A correct password is cached together with
-//! the client's address: that client no longer needs the thread, and no other address can guess against the cache.
+//! Password hashes are slow by design, and unauthenticated clients control how many are computed. A
+//! single thread with a bounded queue therefore computes all hashes, and sleeps after each wrong
+//! password. A correct password is cached together with the client's address, so that client no
+//! longer needs the thread, and no other address can guess against the cache.
 
 use super::htpasswd::Htpasswd;
 use super::{Failure, Identity, crypto, identity, lock, source};
@@ -18,34 +19,38 @@ use tokio::sync::oneshot;
 use vela_config::Settings;
 use vela_system::stalls::{STALLS, Subject};
 
-/// Passwords that wait to be checked, in all and from one address. Further clients are told to try again.
+/// Maximum number of queued password checks, in total and per address. Further clients are told to
+/// retry.
 const QUEUE: usize = 256;
 pub(super) const QUEUE_PER_ADDRESS: usize = 16;
-/// Longest password, in bytes; `htpasswd` takes no longer one. The cost of SHA crypt grows with its square.
+/// Maximum password length in bytes, the same as in `htpasswd`. The cost of SHA crypt grows with
+/// the square of the length.
 const PASSWORD_MAX: usize = 256;
-/// Logins that are cached. At the bound the cache is cleared.
+/// Maximum number of cached logins. At the limit, the cache is cleared.
 const REMEMBERED: usize = 4096;
-/// After a wrong password the thread sleeps for this multiple of its CPU time, so guesses get a quarter of one CPU.
+/// After a wrong password, the hashing thread sleeps for this multiple of the CPU time used, so
+/// that guessing gets at most a quarter of one CPU.
 const REST: u32 = 3;
 
 pub(super) struct Basic {
     queue: Sender<PasswordCheck>,
     state: Arc<Mutex<BasicState>>,
-    /// Random, so that fingerprints mean nothing outside this process.
+    /// A random key, so that login fingerprints are meaningless outside this process.
     fingerprint_key: hmac::Key,
 }
 
 #[derive(Default)]
 struct BasicState {
     waiting: HashMap<IpAddr, usize>,
-    /// Fingerprints of address, user and password.
+    /// The fingerprints of verified logins, each covering the address, user and password.
     verified: HashSet<Vec<u8>>,
 }
 
 struct PasswordCheck {
     user: Arc<str>,
     password: String,
-    /// The address whose share of the queue the check takes. All addresses of an IPv6 /64 have one share.
+    /// The address whose queue limit the check counts toward. All addresses in an IPv6 /64 share
+    /// one limit.
     peer: IpAddr,
     fingerprint: Vec<u8>,
     verdict: oneshot::Sender<bool>,
@@ -61,7 +66,8 @@ impl Basic {
         Self::start(move |user, password| file.verify(user, password.as_bytes()))
     }
 
-    /// Starts the thread that calls `is_right` with user and password. It ends when the provider is dropped.
+    /// Starts the thread that checks passwords with `is_right`. The thread exits when the provider
+    /// is dropped.
     pub(super) fn start(
         is_right: impl Fn(&str, &str) -> bool + Send + 'static,
     ) -> Result<Self, String> {
@@ -129,7 +135,8 @@ fn check_all(
     for check in checks {
         let _activity = STALLS.watch(Subject::this_thread());
         let began = cpu_time();
-        // Meanwhile the same login may have been verified, or the client may have given up.
+        // While the check was queued, the same login may have been verified, or the client may have
+        // disconnected.
         let known = lock(state).verified.contains(&check.fingerprint);
         let right = known || !check.verdict.is_closed() && is_right(&check.user, &check.password);
         lock(state).finish(check.peer, right.then_some(check.fingerprint));

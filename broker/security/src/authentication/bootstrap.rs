@@ -1,8 +1,9 @@
-//! `authenticationBootstrap`: a broker that is protected from its first start, without anything to prepare.
+//! `authenticationBootstrap`: secures a broker from its first start, with no preparation.
 //!
-//! The folder `auth` of the data directory holds a key and a super user's token. While it is there, the broker is
-//! protected. A data directory that has served without it stays open, so that an upgrade locks no client out. One that
-//! has lost it is refused by [`vela_config::record`].
+//! The data directory's `auth` folder holds a key and a super user's token. As long as the folder
+//! exists, the broker requires authentication. A data directory that has been used without the
+//! folder stays open, so that an upgrade locks no client out. A data directory that has lost the
+//! folder is rejected by [`vela_config::record`].
 
 use super::algorithm::Algorithm;
 use super::keys::{self, SigningKey};
@@ -14,23 +15,26 @@ use std::path::{Path, PathBuf};
 use vela_config::{DEFINITIONS, Effective, Settings, Source};
 use vela_log_io::lock::{AUTH_FOLDER, DataDir};
 
-/// The role of the token.
+/// The role of the generated super user token.
 const ADMIN: &str = "admin";
-/// Pulsar's files name all of these, with values that leave a broker open.
+/// Advice for the operator. Pulsar's stock configuration files set all these settings to values
+/// that disable security.
 const FILE_REMEDY: &str = "Take it out of the file, and so authenticationProviders, authorizationEnabled and superUserRoles";
 
-/// Creates the key and the token if needed, and fills in the settings that the operator has left at their defaults.
-/// A broker of a cluster that has a key is protected, however its unused data directory has served.
+/// Creates the key and the token if needed, and fills in the authentication settings that the
+/// operator has left at their defaults. A cluster broker that has a key is always secured,
+/// regardless of the history of its unused data directory.
 ///
 /// # Errors
-/// A text for the operator if the files cannot be created.
+/// Returns a message for the operator if the files cannot be created.
 pub fn apply(effective: &mut Effective) -> Result<(), String> {
     let Effective { settings, sources } = effective;
     let set_by = |name: &str, wanted: Source| {
         let mut all = DEFINITIONS.iter().zip(sources.iter());
         all.find_map(|(each, source)| (each.name == name && *source == wanted).then_some(each))
     };
-    // The flag overrides what a file turns off. The variable does not: packages and images always set it.
+    // The flag overrides a file that disables authentication. The environment variable does not,
+    // because packages and images always set it.
     let by_flag = settings.authentication_bootstrap
         && set_by("authenticationBootstrap", Source::Flag).is_some();
     let switches = [
@@ -47,13 +51,13 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
     let wanted = match unset("authenticationEnabled") {
         Some(_) if settings.is_cluster() && has_key(settings) => true,
         Some(_) => protected || !DataDir::exists(data),
-        // Adding a provider to a protected broker must not turn its authorization off.
+        // Adding a provider to a bootstrapped broker must not disable its authorization.
         None => {
             settings.authentication_enabled
                 && (protected || settings.authentication_providers.0.is_empty())
         }
     };
-    // A forgotten flag must not open a broker that was protected.
+    // A forgotten flag must not disable authentication on a broker that was bootstrapped.
     let remembered = folder.is_dir() && unset("authenticationBootstrap").is_some();
     if !settings.authentication_bootstrap && !remembered {
         return Ok(());
@@ -77,7 +81,8 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
         ("authenticationProviders", "token"),
         ("authorizationEnabled", "true"),
     ];
-    // Without the token provider, `admin` would be any client with that name at an issuer or in a certificate.
+    // Make `admin` a super user only with the token provider. Otherwise any client with that name
+    // at an OpenID issuer or in a certificate would get the role.
     let super_user = has_tokens(settings).then_some(("superUserRoles", ADMIN));
     for (name, value) in defaults.into_iter().chain(super_user) {
         if unset(name).is_some_and(|definition| !definition.set(settings, value)) {
@@ -85,7 +90,8 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
                 "authenticationBootstrap cannot set {name} to {value}"
             ));
         }
-        // The folder `auth` ranks as a file, which a later one may overrule. Only the flag has overruled a file.
+        // Record the source as a file, so that a later configuration file may override values from
+        // the `auth` folder. If a file was overridden, the source is the flag.
         if unset(name).is_some() && switches.iter().any(|(switch, _)| *switch == name) {
             let source = set_by(name, Source::File).map_or(Source::File, |_| Source::Flag);
             settings.sources.set(name, source);
@@ -94,7 +100,8 @@ pub fn apply(effective: &mut Effective) -> Result<(), String> {
     Ok(())
 }
 
-/// The brokers of a cluster need the same key, so none of them can make it.
+/// Fails unless a token key is configured or not needed. All brokers of a cluster need the same
+/// key, so no broker can generate it.
 fn require_key(settings: &Settings) -> Result<(), String> {
     let mut providers = settings.authentication_providers.0.iter();
     if has_key(settings) || !providers.all(|name| super::is_token_provider(name)) {
@@ -118,7 +125,7 @@ fn has_key(settings: &Settings) -> bool {
         .is_some()
 }
 
-/// Creates the folder, and a key in it unless the operator has configured one.
+/// Creates the `auth` folder, and a key in that folder unless the operator has configured a key.
 fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
     let fail = |error| {
         format!(
@@ -138,12 +145,12 @@ fn provide_key(folder: &Path, settings: &mut Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// Creates the key and the token if the key is missing, and returns the key's path. The key appears last and
-/// atomically, so an interrupted start is repeated by the next.
+/// Creates the key and the token if the key is missing, and returns the key's path. The key is
+/// written last and atomically, so the next start redoes an interrupted attempt.
 fn key_and_token(folder: &Path) -> io::Result<PathBuf> {
     let [key, draft, token] =
         ["secret.key", "secret.key.new", "admin.token"].map(|name| folder.join(name));
-    // The data directory is not locked yet.
+    // Lock the folder, because the data directory is not locked yet.
     let handle = File::open(folder)?;
     handle.lock()?;
     if !key.try_exists()? {

@@ -1,4 +1,5 @@
-//! The TLS provider: the role is the common name of the client's certificate, which the handshake has verified.
+//! The TLS provider: the role is the common name of the client's certificate, which the handshake
+//! has verified.
 
 use super::{Failure, Identity, identity};
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -20,7 +21,8 @@ pub(super) fn verify(certificate: Option<&PeerCertificate>) -> Result<Identity, 
     )
 }
 
-/// The last common name, as in Pulsar, of a subject without its outer SEQUENCE.
+/// Returns the last common name in a certificate subject, as Pulsar does. `subject` has no outer
+/// SEQUENCE.
 fn common_name(subject: &[u8]) -> yasna::ASN1Result<Option<TaggedDerValue>> {
     let subject =
         yasna::construct_der(|der| der.write_sequence(|names| names.next().write_der(subject)));
@@ -37,7 +39,8 @@ fn common_name(subject: &[u8]) -> yasna::ASN1Result<Option<TaggedDerValue>> {
     yasna::parse_ber(&subject, |names| {
         names.read_sequence_of(|name| name.read_set_of(&mut attribute))
     })?;
-    // Other string types are not UTF-8, and their bytes could spell another client's role.
+    // Accept only UTF-8 and ASCII strings. The bytes of other string types could spell another
+    // client's role.
     Ok(last.filter(|value| match value.tag() {
         TAG_UTF8STRING => true,
         TAG_PRINTABLESTRING | TAG_IA5STRING | TAG_TELETEXSTRING => value.value().is_ascii(),

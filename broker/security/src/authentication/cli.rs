@@ -15,7 +15,7 @@ use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-/// Make and check keys and tokens for token authentication
+/// Create and verify keys and tokens for token authentication
 #[derive(Parser)]
 #[command(name = "tokens", bin_name = "vela tokens")]
 struct Tokens {
@@ -25,31 +25,31 @@ struct Tokens {
 
 #[derive(Subcommand)]
 enum Action {
-    /// Make a key for tokenSecretKey
+    /// Generate a secret key for tokenSecretKey
     CreateSecretKey {
-        /// HS256, HS384 or HS512
+        /// Signature algorithm: HS256, HS384 or HS512
         #[arg(short = 'a', long, default_value = "HS256")]
         signature_algorithm: Algorithm,
-        /// A new file to write it to, instead of standard output
+        /// Write the key to this new file instead of standard output
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
-        /// Write it in base64
+        /// Encode the key in base64
         #[arg(short, long)]
         base64: bool,
     },
-    /// Make a private key, and a public key for tokenPublicKey
+    /// Generate a private key, and a public key for tokenPublicKey
     CreateKeyPair {
-        /// ES256 or ES384
+        /// Signature algorithm: ES256 or ES384
         #[arg(short = 'a', long, default_value = "ES256")]
         signature_algorithm: Algorithm,
-        /// A new file for the private key
+        /// Write the private key to this new file
         #[arg(long, value_name = "FILE")]
         output_private_key: PathBuf,
-        /// A new file for the public key
+        /// Write the public key to this new file
         #[arg(long, value_name = "FILE")]
         output_public_key: PathBuf,
     },
-    /// Make a token
+    /// Create a token
     Create(Create),
     /// Print the header and the claims of a token, without verifying it
     Show(Input),
@@ -59,19 +59,20 @@ enum Action {
 
 #[derive(Args)]
 struct Create {
-    /// The role
+    /// The role that the token authenticates
     #[arg(short, long, value_name = "ROLE")]
     subject: String,
-    /// How long it is valid: seconds, or a time such as 30m, 12h, 7d, 1y. Without it the token never expires
+    /// How long the token is valid: seconds, or a duration such as 30m, 12h, 7d, 1y. By default,
+    /// the token never expires
     #[arg(short, long, value_name = "TIME", value_parser = seconds)]
     expiry_time: Option<u64>,
     /// The secret key: file:///PATH or data:;base64,DATA
     #[arg(long, value_name = "KEY", conflicts_with = "private_key")]
     secret_key: Option<String>,
-    /// Or the private key, in the same forms
+    /// The private key, instead of a secret key: file:///PATH or data:;base64,DATA
     #[arg(long, value_name = "KEY")]
     private_key: Option<String>,
-    /// By default the key decides
+    /// Signature algorithm. By default, it is chosen from the key
     #[arg(short = 'a', long)]
     signature_algorithm: Option<Algorithm>,
 }
@@ -83,28 +84,28 @@ struct Validate {
     /// The secret key: file:///PATH or data:;base64,DATA
     #[arg(long, value_name = "KEY", conflicts_with = "public_key")]
     secret_key: Option<String>,
-    /// Or the public key, in the same forms
+    /// The public key, instead of a secret key: file:///PATH or data:;base64,DATA
     #[arg(long, value_name = "KEY")]
     public_key: Option<String>,
-    /// Accept only algorithms of this one's family
+    /// Accept only algorithms of the same family as this algorithm
     #[arg(short = 'a', long)]
     signature_algorithm: Option<Algorithm>,
 }
 
 #[derive(Args)]
 struct Input {
-    /// The token
+    /// The token to read
     #[arg(env = "TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// Read it from standard input
+    /// Read the token from standard input
     #[arg(short = 'i', long)]
     stdin: bool,
-    /// Read it from a file
+    /// Read the token from a file
     #[arg(short = 'f', long, value_name = "FILE")]
     token_file: Option<String>,
 }
 
-/// The grammar, for the help, the manual and completions.
+/// Returns the clap definition of `vela tokens`, for the help, the man pages and shell completions.
 #[must_use]
 pub fn command() -> Command {
     Tokens::command()
@@ -112,7 +113,7 @@ pub fn command() -> Command {
 
 /// Runs `vela tokens` with the arguments that follow it.
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
-    // Pulsar has short flags of two letters, which clap does not support.
+    // Translate Pulsar's two-letter short flags, which clap does not support.
     let mut pair_flag = "--private-key";
     let arguments = arguments
         .enumerate()
@@ -142,7 +143,7 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 impl Action {
-    /// Returns what goes to standard output.
+    /// Runs the subcommand, and returns the bytes to write to standard output.
     fn run(self) -> Result<Vec<u8>, String> {
         let line = match self {
             Self::CreateSecretKey {
@@ -171,7 +172,8 @@ impl Action {
                 return write(&output_public_key, &public)
                     .map(|()| Vec::new())
                     .inspect_err(|_| {
-                        // Half a pair is useless, and would make the next attempt fail.
+                        // Remove the private key: half a key pair is useless, and would make the
+                        // next attempt fail.
                         let _ = std::fs::remove_file(&output_private_key);
                     });
             }
@@ -231,7 +233,8 @@ impl Validate {
     }
 }
 
-/// Explains a wrong signature, by trying the other forms that the key may have had when the token was signed.
+/// Returns a hint for a wrong signature, by trying other forms that the key may have had when the
+/// token was signed.
 fn secret_key_hint(token: &[u8], secret: &[u8]) -> &'static str {
     let has_signed = |secret: &[u8]| {
         VerifyingKey::secret(secret).is_ok_and(|key| {
@@ -283,7 +286,8 @@ fn write(path: &Path, key: &[u8]) -> Result<(), String> {
         .map_err(|error| format!("cannot create {}: {error}", path.display()))
 }
 
-/// In lower case: Pulsar reads `10M` as minutes, humantime as months.
+/// Parses a duration to seconds. The text is lowercased first, because Pulsar reads `10M` as
+/// minutes but humantime reads it as months.
 fn seconds(text: &str) -> Result<u64, humantime::DurationError> {
     let with_unit = |_| humantime::parse_duration(&text.to_lowercase()).map(|time| time.as_secs());
     text.parse().or_else(with_unit)

@@ -1,4 +1,5 @@
-//! The signatures of tokens. `ring` makes and checks them, as it does for TLS; `p521` adds the one curve that it lacks.
+//! Creates and verifies token signatures with `ring`, which TLS also uses. `p521` adds the one
+//! curve that `ring` lacks.
 
 use super::algorithm::Algorithm;
 use p521::ecdsa::signature::{Signer, Verifier};
@@ -16,7 +17,7 @@ pub(super) fn random(size: usize) -> Result<Vec<u8>, String> {
     }
 }
 
-/// An algorithm as the libraries know it.
+/// A signature algorithm in the form that the crypto libraries need.
 pub(super) enum Scheme {
     Hmac(hmac::Algorithm),
     Rsa(&'static sig::RsaParameters, &'static dyn sig::RsaEncoding),
@@ -51,16 +52,16 @@ pub(super) fn scheme(algorithm: Algorithm) -> Scheme {
     }
 }
 
-/// What a signature is checked with.
+/// The key material with which a signature is verified.
 #[derive(Clone)]
 pub(super) enum KeyMaterial {
     Secret(Vec<u8>),
-    /// Modulus and exponent, big-endian.
+    /// An RSA public key: modulus and exponent, big-endian.
     Rsa {
         n: Vec<u8>,
         e: Vec<u8>,
     },
-    /// A point of an elliptic curve, as in SEC 1.
+    /// An elliptic curve public key, encoded as a SEC 1 point.
     Point(Vec<u8>),
 }
 
@@ -75,7 +76,7 @@ pub(super) fn verify(
             hmac::verify(&hmac::Key::new(hash, secret), message, signature).is_ok()
         }
         (Scheme::Rsa(parameters, _), KeyMaterial::Rsa { n, e }) => {
-            // DER and some issuers put a zero before the modulus, which ring refuses.
+            // DER and some issuers put a zero byte before the modulus, which ring rejects.
             let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
             sig::RsaPublicKeyComponents { n, e }
                 .verify(parameters, message, signature)
@@ -97,7 +98,8 @@ pub(super) fn verify(
     }
 }
 
-/// `key` is the secret, or a private key in PKCS#8; for RSA also in PKCS#1. `None` if it does not fit the algorithm.
+/// Signs `message`. `key` is the HMAC secret, or a private key in PKCS#8 (or PKCS#1 for RSA).
+/// Returns `None` if the key does not match the algorithm.
 pub(super) fn sign(algorithm: Algorithm, key: &[u8], message: &[u8]) -> Option<Vec<u8>> {
     let random = SystemRandom::new();
     match scheme(algorithm) {

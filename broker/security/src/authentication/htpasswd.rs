@@ -1,11 +1,12 @@
-//! Password files as Apache's `htpasswd` writes them.
+//! Parses password files in the format of Apache's `htpasswd`.
 
 use md5::{Digest, Md5};
 use regex::Regex;
 use std::collections::BTreeMap;
 use subtle::ConstantTimeEq;
 
-/// The hashes that are understood: bcrypt, Apache's MD5, SHA-256 and SHA-512 crypt, and DES crypt.
+/// Regular expression for the supported password hashes: bcrypt, Apache's MD5, SHA-256 and SHA-512
+/// crypt, and DES crypt.
 const HASH: &str = r"(?x) ^(
       \$2[aby]\$[0-9]{2}\$[./0-9A-Za-z]{53}
     | \$apr1\$[./0-9A-Za-z]{1,8}\$[./0-9A-Za-z]{22}
@@ -17,7 +18,7 @@ const HASH: &str = r"(?x) ^(
 pub(super) struct Htpasswd(BTreeMap<String, String>);
 
 impl Htpasswd {
-    /// Errors give the line's number, not its content.
+    /// Parses an htpasswd file. Errors report only the line number, never the line's content.
     pub(super) fn parse(bytes: Vec<u8>) -> Result<Self, String> {
         let known = Regex::new(HASH).map_err(|error| error.to_string())?;
         let mut users = BTreeMap::new();
@@ -38,7 +39,8 @@ impl Htpasswd {
         Ok(Self(users))
     }
 
-    /// Slow on purpose. An unknown user costs a hash too, so that timing does not reveal which users exist.
+    /// Verifies a password, which is deliberately slow. A hash is computed even for an unknown
+    /// user, so that timing does not reveal which users exist.
     pub(super) fn verify(&self, user: &str, password: &[u8]) -> bool {
         let own = self.0.get(user);
         let hash = own.or_else(|| self.0.values().next());
@@ -58,10 +60,11 @@ fn matches(password: &[u8], hash: &str) -> bool {
     }
 }
 
-/// MD5 crypt with Apache's prefix. The prefix is hashed too, so the library's `$1$` cannot stand in for it.
+/// Computes MD5 crypt with Apache's `$apr1$` prefix. The prefix is part of the hashed input, so the
+/// library's `$1$` variant cannot be used.
 fn apr1(password: &[u8], salt: &[u8]) -> Vec<u8> {
     const ALPHABET: &[u8] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    /// The bytes of the digest as they are written out, the last first.
+    /// The order in which the digest's bytes are encoded, starting with the last.
     const ORDER: [usize; 16] = [11, 4, 10, 5, 3, 9, 15, 2, 8, 14, 1, 7, 13, 0, 6, 12];
 
     let alternate = Md5::new()

@@ -1,7 +1,8 @@
-//! The keys of one OpenID issuer: discovery, cache and rotation.
+//! The signing keys of one OpenID issuer: discovery, caching and rotation.
 //!
-//! Keys are fetched when a token needs them, one fetch at a time. Old keys are renewed in the background and serve
-//! until they expire, so an issuer that is down does not lock clients out at once.
+//! Keys are fetched when a token needs them, one fetch at a time. Old keys are refreshed in the
+//! background and stay in use until they expire, so an issuer outage does not lock clients out
+//! immediately.
 
 use super::keys::VerifyingKey;
 use super::source::{self, SOURCE_MAX};
@@ -13,36 +14,37 @@ use tokio::sync::Semaphore;
 use ureq::tls::{PemItem, RootCerts, TlsConfig};
 use vela_config::Settings;
 
-/// Clients that wait for the keys of one issuer. Further ones are told to try again, so that a slow issuer does not
-/// crowd out all other logins.
+/// Maximum number of clients waiting for one issuer's keys. Further clients are told to retry, so
+/// that a slow issuer does not crowd out all other logins.
 const WAITING: usize = 256;
-/// The least time between two fetches, whatever tokens arrive.
+/// Minimum interval between two key fetches, regardless of the tokens that arrive.
 const FETCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct Issuer {
-    /// As tokens name it in `iss`.
+    /// The issuer's URL, as it appears in a token's `iss` claim.
     pub(super) url: String,
-    /// Where the keys are, if they are not to be discovered.
+    /// The configured key set URL. `None` means that the URL is discovered.
     key_set_url: Option<String>,
     agent: ureq::Agent,
-    /// Ages of the keys at which they are renewed, renewed for an unknown key id, and no longer used.
+    /// The key ages at which the cache is refreshed, is refreshed for an unknown key id, and
+    /// expires (this and the next two fields).
     refresh_after: Duration,
     miss_refresh_after: Duration,
     expire_after: Duration,
     cache: Mutex<Cache>,
-    /// Held for the duration of a fetch.
+    /// A lock that is held while keys are being fetched.
     fetching: Arc<tokio::sync::Mutex<()>>,
     waiting: Semaphore,
 }
 
-/// Keys with their ids.
+/// An issuer's verification keys, each with its optional key id.
 type KeySet = Vec<(Option<String>, VerifyingKey)>;
 
 #[derive(Default)]
 struct Cache {
     keys: KeySet,
     fetched: Option<Instant>,
-    /// The end of the last fetch, successful or not.
+    /// The time at which the last fetch finished, whether or not it succeeded.
     tried: Option<Instant>,
 }
 
@@ -77,7 +79,8 @@ impl Issuer {
         })
     }
 
-    /// The key of this id. A token may leave the id out if the issuer has only one key.
+    /// Returns the key with this id, fetching the keys if necessary. A token may omit the id if the
+    /// issuer has only one key.
     pub(super) async fn key(self: &Arc<Self>, id: Option<&str>) -> Result<VerifyingKey, Failure> {
         let (key, stale) = self.cached(id);
         if !stale {
@@ -101,7 +104,7 @@ impl Issuer {
         self.cached(id).0
     }
 
-    /// The cached key, and whether a fetch is due.
+    /// Returns the cached key, and whether the keys should be fetched again.
     fn cached(&self, id: Option<&str>) -> (Result<VerifyingKey, Failure>, bool) {
         let cache = lock(&self.cache);
         let age = cache.fetched.map_or(Duration::MAX, |at| at.elapsed());
@@ -125,7 +128,7 @@ impl Issuer {
         )
     }
 
-    /// Blocks while it fetches.
+    /// Fetches the issuer's keys and updates the cache. Blocks during the fetch.
     fn refresh(&self) {
         let fetched = self.fetch().inspect_err(|cause| {
             tracing::warn!(
@@ -149,7 +152,7 @@ impl Issuer {
         })
     }
 
-    /// The URL of the key set (OpenID Connect Discovery 1.0, section 4).
+    /// Discovers the URL of the issuer's key set (OpenID Connect Discovery 1.0, section 4).
     fn discover(&self) -> Result<String, String> {
         let url = format!(
             "{}/.well-known/openid-configuration",
@@ -180,7 +183,7 @@ impl Issuer {
     }
 }
 
-/// Key sets also hold keys for encryption and of other kinds; those are skipped.
+/// Parses a JWK set. Encryption keys and keys of unsupported types are skipped.
 fn key_set(bytes: &[u8]) -> Result<KeySet, String> {
     let set: Value = serde_json::from_slice(bytes)
         .map_err(|error| format!("the key set is not JSON: {error}"))?;

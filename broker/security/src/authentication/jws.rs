@@ -1,4 +1,5 @@
-//! The three parts of a token: the compact serialization of RFC 7515, section 7.1.
+//! Parses and builds the three parts of a token, in the JWS compact serialization (RFC 7515,
+//! section 7.1).
 
 use super::algorithm::Algorithm;
 use super::crypto;
@@ -10,7 +11,7 @@ use serde_json::{Map, Value, json};
 pub(super) struct Unverified<'a> {
     pub(super) header: Map<String, Value>,
     pub(super) claims: Map<String, Value>,
-    /// What the signature covers.
+    /// The bytes that the signature covers: the encoded header and claims.
     pub(super) message: &'a [u8],
     signature: &'a str,
 }
@@ -32,7 +33,8 @@ impl<'a> Unverified<'a> {
         BASE64_URL_SAFE_NO_PAD.decode(self.signature).ok()
     }
 
-    /// `None` if the algorithm is unknown, or if the token demands an extension: none is supported.
+    /// Returns the token's signature algorithm. Returns `None` if the algorithm is unknown, or if
+    /// the token requires a JWS extension, none of which is supported.
     pub(super) fn algorithm(&self) -> Option<Algorithm> {
         Algorithm::named(self.header.get("alg")?.as_str()?).filter(|_| {
             !self.header.contains_key("crit")
@@ -41,7 +43,7 @@ impl<'a> Unverified<'a> {
     }
 }
 
-/// A token with these claims; `None` if the key does not fit the algorithm.
+/// Builds a signed token with these claims. Returns `None` if the key does not match the algorithm.
 pub(super) fn sign(algorithm: Algorithm, key: &[u8], claims: &Value) -> Option<String> {
     let header = json!({ "typ": "JWT", "alg": algorithm.name() });
     let message = [&header, claims]

@@ -1,11 +1,11 @@
-//! The claims of a JSON Web Token (RFC 7519), as the token and OpenID providers read them.
+//! Validates the claims of a JSON Web Token (RFC 7519), for the token and OpenID providers.
 
 use super::jws::Unverified;
 use super::keys::VerifyingKey;
 use super::{Failure, crypto};
 use serde_json::{Map, Value};
 
-/// The claims of a token whose signature is valid, and that is valid now.
+/// The claims of a token that has a valid signature and is within its validity period.
 pub(super) struct Claims {
     pub(super) all: Map<String, Value>,
     /// When the token expires, leeway included, in milliseconds since the Unix epoch.
@@ -39,7 +39,7 @@ impl Claims {
         Ok(Self { all, expires_ms })
     }
 
-    /// Requires that `iat` is a time, and not after `latest_ms`.
+    /// Fails unless the `iat` claim is a valid time that is not after `latest_ms`.
     pub(super) fn require_issued_by(&self, latest_ms: u64) -> Result<(), Failure> {
         match time_ms(&self.all, "iat")? {
             None => Err(Failure::MissingClaim),
@@ -48,7 +48,7 @@ impl Claims {
         }
     }
 
-    /// A claim that is one value or a list of them.
+    /// Returns the values of a claim, which may be a single value or a list.
     fn values(&self, claim: &str) -> &[Value] {
         match self.all.get(claim) {
             Some(Value::Array(values)) => values,
@@ -65,7 +65,8 @@ impl Claims {
         }
     }
 
-    /// The role is the claim's text, or the first of a list. `sub` cannot be a list.
+    /// Returns the role in `claim`: its string value, or the first item of a list. `sub` must not
+    /// be a list.
     pub(super) fn role(&self, claim: &str) -> Result<&str, Failure> {
         if self
             .all
@@ -79,12 +80,12 @@ impl Claims {
     }
 }
 
-/// A claim that is a number of seconds since the Unix epoch, in milliseconds.
+/// Reads a claim in seconds since the Unix epoch, and returns it in milliseconds.
 fn time_ms(claims: &Map<String, Value>, name: &str) -> Result<Option<u64>, Failure> {
     match claims.get(name).map(Value::as_f64) {
         None => Ok(None),
         Some(None) => Err(Failure::Malformed),
-        // The conversion saturates at both ends.
+        // The float-to-integer cast saturates at both ends of the range.
         Some(Some(seconds)) => Ok(Some((seconds * 1000.0) as u64)),
     }
 }

@@ -1,4 +1,5 @@
-//! Keys that verify and sign tokens. The key decides which algorithms are allowed; a token only chooses among them.
+//! Keys that verify and sign tokens. The key determines the allowed algorithms, and a token can
+//! only choose among those.
 
 use super::algorithm::Algorithm::{
     self, ES256, ES384, ES512, HS256, HS384, HS512, PS256, PS384, PS512, RS256, RS384, RS512,
@@ -18,22 +19,24 @@ use tokio_rustls::rustls::pki_types::{
 };
 use tokio_rustls::rustls::sign::public_key_to_spki;
 
-/// A secret must be as long as the hash, in bytes (RFC 7518, section 3.2).
+/// Minimum secret length in bytes for each HMAC algorithm, which is the hash length (RFC 7518,
+/// section 3.2).
 const SECRET_SIZES: [(Algorithm, usize); 3] = [(HS256, 32), (HS384, 48), (HS512, 64)];
-/// Elliptic curves: their names in X.509 and in JWKs, and the bytes of a coordinate.
+/// The supported elliptic curves: the algorithm, the curve's identifiers in X.509 and in JWKs, and
+/// the length of a coordinate in bytes.
 const CURVES: [(Algorithm, AlgorithmIdentifier, &str, usize); 3] = [
     (ES256, alg_id::ECDSA_P256, "P-256", 32),
     (ES384, alg_id::ECDSA_P384, "P-384", 48),
     (ES512, alg_id::ECDSA_P521, "P-521", 66),
 ];
-/// The first byte of a point that has both coordinates (SEC 1).
+/// The first byte of an uncompressed elliptic curve point (SEC 1).
 const UNCOMPRESSED: u8 = 4;
 
 /// A key that verifies tokens.
 #[derive(Clone)]
 pub(super) struct VerifyingKey {
     pub(super) key: KeyMaterial,
-    /// From the weakest to the strongest.
+    /// The algorithms that the key may be used with, from weakest to strongest.
     pub(super) algorithms: Vec<Algorithm>,
 }
 
@@ -55,7 +58,7 @@ impl VerifyingKey {
         }
     }
 
-    /// From an X.509 SubjectPublicKeyInfo in DER or PEM.
+    /// Parses a public key from an X.509 SubjectPublicKeyInfo in DER or PEM.
     pub(super) fn public(bytes: &[u8]) -> Result<Self, String> {
         let der = SubjectPublicKeyInfoDer::from_pem_slice(bytes)
             .unwrap_or_else(|_| bytes.to_vec().into());
@@ -79,7 +82,8 @@ impl VerifyingKey {
                 algorithms: vec![*algorithm],
             });
         }
-        // RSA is not recognized by its identifier: keys for PSS have their own, with varying parameters.
+        // Recognize RSA keys by their structure rather than their algorithm identifier, because PSS
+        // keys have their own identifier with varying parameters.
         let rsa = yasna::parse_der(&key, |key| {
             key.read_sequence(|key| {
                 Ok((
@@ -97,7 +101,8 @@ impl VerifyingKey {
         }
     }
 
-    /// Tells keys apart, in whatever form they were given. It reveals no more of a secret than a token does.
+    /// Returns a fingerprint that identifies the key regardless of its encoding. The fingerprint
+    /// reveals no more about a secret than a signed token does.
     pub(super) fn fingerprint(&self) -> String {
         let (KeyMaterial::Secret(bytes)
         | KeyMaterial::Point(bytes)
@@ -113,7 +118,8 @@ impl VerifyingKey {
         }
     }
 
-    /// From a member of a key set (RFC 7517), if it is a public key for signatures that can be verified here.
+    /// Parses a JWK (RFC 7517). Returns `None` unless it is a public signature key of a supported
+    /// type.
     pub(super) fn jwk(jwk: &Value) -> Option<Self> {
         let text = |name| jwk.get(name).and_then(Value::as_str);
         let number = |name| {
@@ -141,7 +147,8 @@ impl VerifyingKey {
                     .find(|(_, _, name, _)| text("crv") == Some(name))?;
                 let mut point = vec![UNCOMPRESSED];
                 for coordinate in [number("x")?, number("y")?] {
-                    // Some issuers leave out leading zeros, which every other coordinate of P-521 has.
+                    // Restore leading zeros that some issuers omit. About half of all P-521
+                    // coordinates start with a zero byte.
                     point.resize(point.len() + size.checked_sub(coordinate.len())?, 0);
                     point.extend(coordinate);
                 }
@@ -163,12 +170,13 @@ impl VerifyingKey {
 /// A key that signs tokens.
 pub(super) enum SigningKey {
     Secret(Vec<u8>),
-    /// PKCS#8, in DER or PEM.
+    /// A private key in PKCS#8, encoded as DER or PEM.
     Private(Vec<u8>),
 }
 
 impl SigningKey {
-    /// A token with these claims. Without an algorithm, the key decides.
+    /// Builds a signed token with these claims. If no algorithm is given, it is chosen from the
+    /// key.
     pub(super) fn sign(
         &self,
         algorithm: Option<Algorithm>,
@@ -211,7 +219,8 @@ pub(super) fn generate_secret(algorithm: Algorithm) -> Result<Vec<u8>, String> {
     crypto::random(size.ok_or("a secret key is for HS256, HS384 or HS512")?.1)
 }
 
-/// A private key in PKCS#8 and its public key as SubjectPublicKeyInfo, both in DER.
+/// Generates a key pair. Returns the private key in PKCS#8 and the public key as
+/// SubjectPublicKeyInfo, both in DER.
 pub(super) fn generate_pair(algorithm: Algorithm) -> Result<(Vec<u8>, Vec<u8>), String> {
     let named = CURVES.iter().find(|(each, ..)| *each == algorithm);
     let (Scheme::Ecdsa(_, curve), Some((_, id, ..))) = (crypto::scheme(algorithm), named) else {

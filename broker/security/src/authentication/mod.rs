@@ -1,5 +1,5 @@
-//! Authentication providers: they turn credentials into a role. Binary connections and HTTP share them, and none of
-//! them runs on a core.
+//! Authentication providers, which map credentials to a role. Binary protocol connections and HTTP
+//! share the providers. No provider runs on a core's thread.
 
 mod algorithm;
 mod basic;
@@ -26,12 +26,13 @@ use vela_config::Settings;
 use vela_config::record::Trust;
 use vela_engine::authentication::{AuthError, Credentials, Identity, ProxyRoles};
 
-/// Longest role, in bytes. Credentials with a longer one are refused.
+/// Maximum length of a role, in bytes. Credentials with a longer role are rejected.
 const ROLE_MAX: usize = 1024;
-/// Seconds that one provider may take. Then the client is told to try again, before its own handshake times out.
+/// Timeout in seconds for one provider's verification. On timeout, the client is told to retry,
+/// before its own handshake times out.
 const VERIFY_SECONDS: u64 = 8;
 
-/// The package of Pulsar's provider classes.
+/// The Java package of Pulsar's authentication provider classes.
 const PACKAGE: &str = "org.apache.pulsar.broker.authentication.";
 
 fn is_token_provider(name: &str) -> bool {
@@ -49,7 +50,7 @@ enum Provider {
 }
 
 impl Provider {
-    /// By Pulsar's class name, or by a short one.
+    /// Creates the provider with this name, which is either Pulsar's class name or a short name.
     fn new(name: &str, settings: &Settings) -> Result<Self, String> {
         match name.trim_start_matches(PACKAGE) {
             _ if is_token_provider(name) => token::Token::new(settings).map(Self::Token),
@@ -71,7 +72,8 @@ impl Provider {
         }
     }
 
-    /// The provider's name in metrics, and the authentication method by which clients select it.
+    /// Returns the provider's name in metrics, and the authentication method name by which clients
+    /// select the provider.
     fn names(&self) -> (&'static str, &'static str) {
         match self {
             Self::Token(_) => ("AuthenticationProviderToken", "token"),
@@ -82,7 +84,8 @@ impl Provider {
     }
 
     async fn verify(&self, credentials: &Credentials, peer: IpAddr) -> Result<Identity, Failure> {
-        // The C++ and Python clients send a token file with its line end.
+        // Trim whitespace: the C++ and Python clients send a token file's content including its
+        // trailing newline.
         let token = credentials.data.trim_ascii();
         match self {
             Self::Token(provider) => provider.verify(token, wall_ms()),
@@ -93,7 +96,7 @@ impl Provider {
     }
 }
 
-/// The configured providers.
+/// Verifies credentials against the configured authentication providers.
 pub struct Authenticator {
     providers: Vec<Provider>,
     anonymous: Option<Identity>,
@@ -102,10 +105,10 @@ pub struct Authenticator {
 }
 
 impl Authenticator {
-    /// Reads the keys and password files that the settings name.
+    /// Creates the providers, reading the keys and password files that the settings name.
     ///
     /// # Errors
-    /// A text for the operator, which holds no secret.
+    /// Returns a message for the operator, which contains no secrets.
     pub fn new(settings: &Settings) -> Result<Self, String> {
         let names = &settings.authentication_providers.0;
         let providers = names.iter().map(|name| Provider::new(name, settings));
@@ -132,11 +135,13 @@ impl Authenticator {
         })
     }
 
-    /// Tries the providers in their configured order; the first that accepts decides. A client without credentials for
-    /// any of them gets the anonymous role. A client with wrong credentials does not.
+    /// Tries the providers in their configured order, and uses the first provider that accepts. A
+    /// client without credentials for any provider gets the anonymous role. A client with wrong
+    /// credentials does not.
     ///
     /// # Errors
-    /// No provider accepts the credentials, or one is temporarily unable to verify them.
+    /// Fails if no provider accepts the credentials, or if a provider is temporarily unable to
+    /// verify them.
     pub async fn verify(
         &self,
         presented: &[Credentials],
@@ -171,7 +176,7 @@ impl Authenticator {
         }
     }
 
-    /// The providers and the keys that were loaded.
+    /// Returns the names of the providers and the fingerprints of the loaded keys.
     pub fn trust(&self) -> Trust {
         let mut trust = Trust::default();
         for provider in &self.providers {
@@ -192,12 +197,13 @@ impl Authenticator {
         trust
     }
 
-    /// The roles that may connect on behalf of others.
+    /// Returns the proxy roles, which may connect on behalf of other clients.
     pub fn proxy_roles(&self) -> &ProxyRoles {
         &self.proxy_roles
     }
 
-    /// Counts a client that was refused because too many verifications are in flight. Takes no lock: cores call it.
+    /// Counts a client that was rejected because too many verifications are in flight. Takes no
+    /// lock, because the cores call this method.
     pub fn count_overload(&self) {
         self.outcomes.overload();
     }
@@ -216,7 +222,7 @@ pub fn record_metrics(authenticator: Option<&Authenticator>) {
     }
 }
 
-/// Logs one line if the broker lets clients do anything.
+/// Logs a warning if the broker lets any client do anything.
 pub fn warn_if_open(settings: &Settings, addresses: &str) {
     if !settings.authentication_enabled {
         tracing::warn!(
@@ -230,7 +236,8 @@ pub fn warn_if_open(settings: &Settings, addresses: &str) {
     }
 }
 
-/// The identity of a role that credentials name. Roles end up in logs and error texts, hence no control characters.
+/// Validates the role from a client's credentials and builds its identity. Control characters are
+/// rejected, because roles appear in logs and error messages.
 fn identity(role: &str, expires_ms: Option<u64>) -> Result<Identity, Failure> {
     if role.is_empty() || role.len() > ROLE_MAX || role.contains(char::is_control) {
         return Err(Failure::InvalidRole);
@@ -241,13 +248,13 @@ fn identity(role: &str, expires_ms: Option<u64>) -> Result<Identity, Failure> {
     })
 }
 
-/// Milliseconds since the Unix epoch.
+/// Returns the current time in milliseconds since the Unix epoch.
 fn wall_ms() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     u64::try_from(now.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A panic ends the process, so no lock is ever poisoned.
+/// Locks a mutex, ignoring poisoning. A panic aborts the process, so no lock is ever poisoned.
 fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex
         .lock()

@@ -1,4 +1,5 @@
-//! The OpenID Connect provider: tokens of configured issuers, verified with the keys that those publish.
+//! The OpenID Connect provider: verifies tokens from the configured issuers with the keys that
+//! those issuers publish.
 
 use super::issuer::Issuer;
 use super::jws::Unverified;
@@ -8,8 +9,9 @@ use serde_json::Value;
 use std::sync::Arc;
 use vela_config::Settings;
 
-/// How far `iat` may be ahead of the broker's clock even without a configured leeway, in milliseconds. A token is used
-/// right after it is issued, so the smallest difference between the clocks would otherwise refuse it.
+/// How far `iat` may be ahead of the broker's clock even without a configured leeway, in
+/// milliseconds. A token is used right after it is issued, so the smallest clock skew would
+/// otherwise get it rejected.
 const ISSUER_CLOCK_AHEAD_MS: u64 = 60_000;
 
 pub(super) struct OpenId {
@@ -58,8 +60,8 @@ impl OpenId {
         identity(claims.role(&self.role_claim)?, claims.expires_ms)
     }
 
-    /// The issuer and key id that an unverified token names. It only selects among the configured issuers: no URL
-    /// of a token is ever fetched.
+    /// Returns the issuer and key id named by an unverified token. The token only selects among the
+    /// configured issuers, and no URL from a token is ever fetched.
     fn signer(&self, token: &[u8]) -> Result<(&Arc<Issuer>, Option<String>), Failure> {
         let unverified = Unverified::parse(token).ok_or(Failure::Malformed)?;
         let key_id = unverified.header.get("kid").filter(|id| !id.is_null());

@@ -1,5 +1,5 @@
-//! Metrics and log lines about authentication. Labels and log lines are made of constants and the peer's address, never
-//! of what a client sent.
+//! Metrics and logging of authentication results. Labels and log lines contain only constants and
+//! the peer's address, never data sent by a client.
 
 use super::lock;
 use metrics::{counter, describe_counter};
@@ -9,15 +9,17 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A provider and its method.
+/// The metric labels of a provider: its name and its authentication method.
 type Names = (&'static str, &'static str);
 
-/// For failures that no provider has seen.
+/// The labels for failures that occur before any provider is consulted.
 pub(super) const NO_PROVIDER: Names = ("none", "none");
-/// The least time between two warnings about failures. Those in between are logged at debug level.
+/// Minimum interval between warnings about authentication failures. Failures in between are logged
+/// at debug level.
 const WARN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why credentials were not accepted. The variants' names are the values of the metric's `reason` label.
+/// The reason why credentials were not accepted. The variant names are the values of the metric's
+/// `reason` label.
 #[derive(Copy, Clone, Eq, PartialEq, Ord, PartialOrd, Debug)]
 pub(super) enum Failure {
     NoCredentials,
@@ -38,7 +40,8 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    /// Whether the failure says nothing about the credentials.
+    /// Returns whether the failure is temporary, and so says nothing about the validity of the
+    /// credentials.
     pub(super) fn is_temporary(self) -> bool {
         matches!(
             self,
@@ -47,7 +50,7 @@ impl Failure {
     }
 }
 
-/// Counts since the start.
+/// Counters of authentication successes and failures since startup.
 #[derive(Default)]
 pub(super) struct Outcomes {
     successes: Mutex<BTreeMap<Names, u64>>,

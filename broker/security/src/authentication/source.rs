@@ -1,4 +1,5 @@
-//! The forms in which Pulsar takes a key or a password file. Errors never repeat a value that could be the secret.
+//! Reads a key or a password file given in any form that Pulsar accepts. Errors never include a
+//! value that could be the secret.
 
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
@@ -7,16 +8,19 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Largest key, key set, discovery document or password file, in bytes. A larger one is an error.
+/// Maximum size of a key, key set, discovery document or password file, in bytes. Anything larger
+/// is an error.
 pub(super) const SOURCE_MAX: u64 = 1 << 20;
 
-/// The bytes of `file:///path`, `file:/path`, a plain path, `data:[type];base64,...`, or bare base64 or base64url.
+/// Reads the bytes given as `file:///path`, `file:/path`, a plain path, `data:[type];base64,...`,
+/// or bare base64 or base64url.
 pub(super) fn read(value: &str) -> Result<Vec<u8>, String> {
     if let Some(path) = value.strip_prefix("file:") {
         return read_file(path.strip_prefix("//").unwrap_or(path));
     }
     if let Some(url) = value.strip_prefix("data:") {
-        // Pulsar takes the text itself for the key if the semicolon is missing (apache/pulsar#6761).
+        // Require the semicolon. Without it, Pulsar uses the text itself as the key
+        // (apache/pulsar#6761).
         let data = url
             .split_once(";base64,")
             .and_then(|(_, data)| decode(data));
@@ -42,7 +46,8 @@ pub(super) fn read(value: &str) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// More than half of the base64 of random bytes are capitals and digits, and two fifths are small letters.
+/// Guesses whether `value` is a path rather than base64. In the base64 of random bytes, more than
+/// half of the characters are uppercase letters and digits, and two fifths are lowercase letters.
 fn reads_as_path(value: &str) -> bool {
     let count = |kind: fn(&u8) -> bool| value.bytes().filter(kind).count();
     value.starts_with('/')
@@ -64,7 +69,8 @@ pub(super) fn read_file(path: &str) -> Result<Vec<u8>, String> {
     }
 }
 
-/// Writes a new file that only its owner can read. An existing one is an error: it may be a key that is in use.
+/// Writes a new file that only its owner can read. Fails if the file exists, because it may be a
+/// key that is in use.
 pub(super) fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)

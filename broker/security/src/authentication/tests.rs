@@ -1,4 +1,5 @@
-//! Signatures by other implementations, certificates and OpenID are tested end to end, in `tests/python`.
+//! Unit tests of the authentication providers. Signatures from other implementations, certificates
+//! and OpenID are tested end to end in `tests/python`.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing)]
 

@@ -6,10 +6,10 @@ use super::{Failure, Identity, identity, source};
 use vela_config::{Secret, Settings};
 
 pub(super) struct Token {
-    /// The configured key, and then its alternates.
+    /// The primary verification key, followed by the alternate keys.
     pub(super) keys: Vec<VerifyingKey>,
     role_claim: String,
-    /// A claim, and the audience that it must name.
+    /// The name of the audience claim, and the audience that the claim must contain.
     audience: Option<(String, [String; 1])>,
     leeway_ms: u64,
 }
@@ -78,7 +78,7 @@ impl Token {
     }
 }
 
-/// The key of the setting `name`; `None` if that is empty.
+/// Loads the key in the setting `name`. Returns `None` if the setting is empty.
 fn load(
     name: &str,
     value: &Secret,

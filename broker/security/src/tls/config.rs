@@ -1,4 +1,4 @@
-//! From settings and PEM files to the configurations of rustls.
+//! Builds the rustls server configurations from the settings and PEM files.
 
 use super::validity::Validity;
 use super::verifier::ClientVerifier;
@@ -13,7 +13,7 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{Error, RootCertStore, ServerConfig, SupportedCipherSuite};
 use vela_config::Settings;
 
-/// The contents of a file, and where they are from.
+/// The contents of a PEM file, with its setting name and path for error messages.
 #[derive(PartialEq, Eq)]
 struct PemFile {
     origin: String,
@@ -35,7 +35,7 @@ impl PemFile {
     }
 }
 
-/// All files, read at one time.
+/// The certificate chain, key and trust files, read together.
 #[derive(PartialEq, Eq)]
 pub(super) struct Files {
     chain: PemFile,
@@ -83,8 +83,9 @@ impl Files {
         }
     }
 
-    /// Without a file of trusted authorities no client certificate is asked for. Falling back to the system's, as
-    /// Pulsar does, would give a role to every customer of a public authority.
+    /// Builds the client certificate verifier. Without a trust file, no client certificate is
+    /// requested. Falling back to the system's CAs, as Pulsar does, would give a role to every
+    /// customer of a public CA.
     fn verifier(&self, required: bool) -> Result<Arc<dyn ClientCertVerifier>, String> {
         let Some(file) = &self.trusted else {
             return match required {
@@ -123,11 +124,13 @@ impl Files {
 pub(super) struct Configs {
     pub(super) binary: Arc<ServerConfig>,
     pub(super) web: Arc<ServerConfig>,
-    /// The validity of each certificate in the broker's chain; `None` where it cannot be read.
+    /// The validity period of each certificate in the broker's chain, or `None` where it cannot be
+    /// parsed.
     pub(super) validity: Vec<Option<Validity>>,
 }
 
-/// The name and the value of a setting that lists names; `None` if it is empty.
+/// The name and value of a setting that lists TLS versions or cipher suites, or `None` if the
+/// setting is empty.
 type NameList<'a> = Option<(&'static str, &'a str)>;
 
 impl Configs {
@@ -154,7 +157,8 @@ impl Configs {
                 })?
                 .with_client_cert_verifier(Arc::clone(&verifier))
                 .with_cert_resolver(identity.clone());
-            // A resumed session would keep a client certificate's role after the certificate has expired.
+            // Disable session resumption: a resumed session would keep a client certificate's role
+            // after the certificate has expired.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
             Ok::<_, String>(Arc::new(config))
@@ -173,7 +177,7 @@ impl Configs {
     }
 }
 
-/// The supported cipher suites by their IANA names, which are Java's too.
+/// Returns the supported cipher suites with their IANA names, which Java also uses.
 fn cipher_suites() -> Vec<(String, SupportedCipherSuite)> {
     let suites = ring::ALL_CIPHER_SUITES.iter();
     suites
@@ -181,8 +185,8 @@ fn cipher_suites() -> Vec<(String, SupportedCipherSuite)> {
         .collect()
 }
 
-/// The supported items that a list allows. Lists written for Java name unsupported items, which is harmless as long as
-/// one is left.
+/// Returns the supported items that `list` allows. Lists written for Java may name unsupported
+/// items, which is harmless as long as one supported item remains.
 fn select<T: Copy>(list: NameList<'_>, supported: &[(String, T)]) -> Result<Vec<T>, String> {
     let allows = |name: &str| {
         list.is_none_or(|(_, names)| {

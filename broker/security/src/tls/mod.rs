@@ -1,4 +1,5 @@
-//! TLS for the binary protocol and for HTTP: certificates, their renewal, and the record layer of a connection.
+//! TLS for the binary protocol and for HTTP: certificates, their renewal, and the record layer of a
+//! connection.
 
 mod config;
 pub mod pem;
@@ -24,20 +25,24 @@ use tokio_rustls::rustls::{CertificateError, Error, ServerConfig};
 use vela_config::Settings;
 use vela_system::RateLimitedWarning;
 
-/// What TLS has counted since the start, over all ports.
+/// TLS counters since startup, over all ports.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TlsCounts {
-    /// Handshakes that succeeded.
+    /// Number of successful handshakes.
     pub handshakes: u64,
-    /// Handshakes that either side refused. A peer that just disconnects, as a health check does, is not counted.
+    /// Number of handshakes that either side rejected. A peer that just disconnects, as a health
+    /// check does, is not counted.
     pub failures: u64,
-    /// The files were unusable when last read, so older ones are being served.
+    /// True if the certificate files were unusable at the last reload, so that older certificates
+    /// are being served.
     pub stale: bool,
-    /// When the served chain expires, in seconds since the Unix epoch; 0 without TLS.
+    /// The expiry time of the served certificate chain, in seconds since the Unix epoch. 0 without
+    /// TLS.
     pub expiry: u64,
 }
 
-/// The broker's certificates. The lock is taken for handshakes only, never by a core.
+/// The broker's TLS certificates and configuration. The lock is taken only for handshakes, never by
+/// a core.
 pub struct Tls {
     settings: Settings,
     state: Mutex<TlsState>,
@@ -51,10 +56,10 @@ struct TlsState {
 }
 
 impl Tls {
-    /// Reads the files that the settings name.
+    /// Loads the certificate files that the settings name.
     ///
     /// # Errors
-    /// A text for the operator that names the setting at fault.
+    /// Returns a message for the operator that names the faulty setting.
     pub fn load(settings: &Settings) -> Result<Self, String> {
         let files = Files::read(settings)?;
         let state = TlsState {
@@ -71,7 +76,8 @@ impl Tls {
         Ok(tls)
     }
 
-    /// Notes when the served chain expires, and warns of each certificate in it that is invalid or expires soon.
+    /// Records the served chain's expiry time, and warns about each certificate in the chain that
+    /// is invalid or expires soon.
     fn check_validity(&self) {
         let chain = self.state().configs.validity.clone();
         let ends = chain.iter().flatten().map(|validity| validity.not_after);
@@ -96,28 +102,29 @@ impl Tls {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The configuration for a new connection of the binary protocol.
+    /// Returns the TLS configuration for a new binary protocol connection.
     pub fn binary(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.state().configs.binary)
     }
 
-    /// The configuration for a new HTTPS connection.
+    /// Returns the TLS configuration for a new HTTPS connection.
     pub fn web(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.state().configs.web)
     }
 
-    /// Handshakes and certificates, for metrics.
+    /// Returns the handshake and certificate counters, for metrics.
     pub fn counts(&self) -> TlsCounts {
         self.state().counts
     }
 
-    /// How often [`Self::refresh`] is due, if ever.
+    /// Returns the interval at which to call [`Self::refresh`], or `None` if reloading is disabled.
     pub fn refresh_interval(&self) -> Option<Duration> {
         let seconds = self.settings.tls_cert_refresh_check_duration_sec;
         (seconds > 0).then(|| Duration::from_secs(seconds))
     }
 
-    /// Reads the files again, and serves them to new connections if they are usable. Blocks on the file system.
+    /// Reloads the certificate files, and uses them for new connections if they are valid. Blocks
+    /// on the file system.
     pub fn refresh(&self) {
         let outcome = self.reload();
         self.state().counts.stale = outcome.is_err();
@@ -128,7 +135,8 @@ impl Tls {
     }
 
     fn reload(&self) -> Result<(), String> {
-        // Contents are compared, not times: a Kubernetes secret changes by swapping a symbolic link.
+        // Compare contents rather than modification times, because Kubernetes updates a secret by
+        // swapping a symbolic link.
         let files = Arc::new(Files::read(&self.settings)?);
         let served = Arc::clone(&self.state().files);
         if files != served {
@@ -156,7 +164,8 @@ impl Tls {
     }
 }
 
-/// The cause of a failed handshake, in words where rustls has only a code.
+/// Describes the cause of a failed handshake, adding an explanation where rustls has only an error
+/// code.
 fn explain(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidCertificate(CertificateError::Other(other)))

@@ -1,11 +1,13 @@
-//! Certificates and keys in PEM files. No error quotes the file: it may hold a private key.
+//! Reads certificates and keys from PEM files. Errors never quote the file, because it may contain
+//! a private key.
 
 use std::fs::File;
 use std::io::Read;
 use tokio_rustls::rustls::pki_types::pem::{Error, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// Largest PEM file, in bytes; a larger one is refused. A bundle of all public authorities has a quarter of it.
+/// Maximum size of a PEM file, in bytes. A bundle of all public CAs is about a quarter of this
+/// size.
 const MAX_FILE: u64 = 1 << 20;
 
 const DAMAGED: &str = "it is not valid PEM: a section is cut short, or is not base64";
@@ -22,7 +24,8 @@ pub fn read(path: &str) -> Result<Vec<u8>, String> {
     Ok(bytes)
 }
 
-/// Undoes what editors and YAML do to a file: UTF-16, a byte order mark, other line ends, indentation.
+/// Normalizes PEM text that editors or YAML have altered with UTF-16, a byte order mark, other line
+/// endings or indentation.
 pub fn normalize(bytes: &[u8]) -> String {
     let text = vela_input::text(bytes.to_vec());
     let text = text.unwrap_or_else(|_| String::from_utf8_lossy(bytes).into_owned());
@@ -30,7 +33,7 @@ pub fn normalize(bytes: &[u8]) -> String {
     lines.flat_map(|line| [line.trim(), "\n"]).collect()
 }
 
-/// All certificates in their order; at least one.
+/// Parses all certificates in a PEM file, in order. Fails if there is none.
 pub fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     let text = normalize(bytes);
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
@@ -43,7 +46,7 @@ pub fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, &'stat
     }
 }
 
-/// The first private key: PKCS #8, PKCS #1 or SEC 1.
+/// Parses the first private key in a PEM file: PKCS #8, PKCS #1 or SEC 1.
 pub fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, &'static str> {
     let text = normalize(bytes);
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {

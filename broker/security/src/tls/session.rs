@@ -1,7 +1,8 @@
-//! The TLS state of one connection, over a socket that never blocks.
+//! The TLS state of one connection over a non-blocking socket.
 //!
-//! It uses the unbuffered interface of rustls: ciphertext passes through the [`Scratch`] of the thread, and a
-//! connection keeps only what is left over. So an idle connection has no buffer, and the others' are counted.
+//! This module uses the unbuffered API of rustls: ciphertext passes through the thread's
+//! [`Scratch`] buffer, and a connection keeps only leftover bytes. An idle connection therefore has
+//! no buffer, and the buffers of other connections are counted as broker memory.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::sync::Arc;
@@ -12,20 +13,23 @@ use tokio_rustls::rustls::unbuffered::{ConnectionState, EncodeError, EncodeTlsDa
 use vela_engine::principal::PeerCertificate;
 use vela_limiter::{Holder, MemoryLimiter};
 
-/// Bytes of a record's header: type, version, length.
+/// Length of a TLS record header: type, version and length.
 const HEADER: usize = 5;
-/// Plaintext of one record, at most.
+/// Maximum plaintext size of one TLS record, in bytes.
 pub(super) const FRAGMENT: usize = 16 * 1024;
-/// The largest record on the wire (RFC 5246, 6.2.3). A read fetches at most this much more than its caller takes.
+/// Maximum size of a TLS record on the wire (RFC 5246, 6.2.3). A read fetches at most this much
+/// more than its caller consumes.
 const MAX_RECORD: usize = 18 * 1024 + 5;
-/// Plaintext that is encrypted at once. No more is encrypted until the socket has accepted it.
+/// Maximum plaintext bytes encrypted at once. No more is encrypted until the socket has accepted
+/// the ciphertext.
 pub const MAX_WRITE: usize = 64 * 1024;
-/// Additional room for headers, tags and a key update.
+/// Extra buffer space for record headers, authentication tags and a key update.
 const WRITE_OVERHEAD: usize = 1024;
-/// Bytes that a client may send for its handshake, certificates included. Beyond, the connection is closed.
+/// Maximum bytes that a client may send during its handshake, including certificates. Beyond that,
+/// the connection is closed.
 const MAX_HANDSHAKE: usize = 24 * 1024;
 
-/// Working memory that the connections of one thread share.
+/// A scratch buffer that the TLS connections of one thread share.
 #[derive(Default)]
 pub struct Scratch(Vec<u8>);
 
@@ -38,36 +42,37 @@ impl Scratch {
     }
 }
 
-/// What one read did.
+/// The byte counts of one TLS read.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadProgress {
-    /// Bytes taken from the socket.
+    /// Number of bytes read from the socket.
     pub received: usize,
-    /// Bytes given to the caller. May be 0 while a record is incomplete.
+    /// Number of plaintext bytes returned to the caller. May be 0 while a record is incomplete.
     pub plaintext: usize,
 }
 
-/// The TLS state of one connection. Protocol errors have the kind `InvalidData`; after any error but `WouldBlock` and
-/// `Interrupted` the session is unusable.
+/// The TLS state of one connection. Protocol errors have the kind `InvalidData`; after any error
+/// but `WouldBlock` and `Interrupted` the session is unusable.
 pub struct TlsSession {
     connection: UnbufferedServerConnection,
-    /// The beginning of a record, or of a handshake message.
+    /// The received part of an incomplete record or handshake message.
     incomplete: Vec<u8>,
-    /// Plaintext for which the reader had no room.
+    /// Decrypted plaintext that did not fit in the caller's buffer.
     unread: Vec<u8>,
-    /// Ciphertext for which the socket had no room.
+    /// Ciphertext that the socket has not accepted yet.
     unsent: Vec<u8>,
     handshake_bytes: usize,
     peer_closed: bool,
-    /// rustls has refused a record. It may keep offsets into discarded input, and must not be called again.
+    /// True once rustls has rejected a record. rustls may then hold offsets into discarded input,
+    /// and must not be called again.
     failed: bool,
     limiter: Arc<MemoryLimiter>,
-    /// Bytes of the three buffers that the limiter knows of.
+    /// The size of the three buffers, as last reported to the memory limiter.
     charged: usize,
 }
 
 impl TlsSession {
-    /// A session whose handshake is still to be done.
+    /// Creates a session that has not yet performed its handshake.
     pub fn new(config: Arc<ServerConfig>, limiter: Arc<MemoryLimiter>) -> io::Result<Self> {
         Ok(Self {
             connection: UnbufferedServerConnection::new(config).map_err(invalid)?,
@@ -82,8 +87,8 @@ impl TlsSession {
         })
     }
 
-    /// Takes the handshake as far as the socket allows. On `WouldBlock`, call again when the socket is writable if
-    /// [`Self::wants_write`], else when it is readable.
+    /// Advances the handshake as far as the socket allows. On `WouldBlock`, call again when the
+    /// socket is writable if [`Self::wants_write`] is true, or else when it is readable.
     pub fn handshake(&mut self, mut socket: impl Read + Write) -> io::Result<()> {
         let mut buffer = [0; 4096];
         loop {
@@ -102,23 +107,25 @@ impl TlsSession {
         }
     }
 
-    /// The client's certificate after a completed handshake, which has verified it.
+    /// Returns the client's verified certificate, once the handshake is complete.
     pub fn peer_certificate(&self) -> Option<PeerCertificate> {
         let leaf = self.connection.peer_certificates()?.first()?;
         Some(PeerCertificate(Arc::from(leaf.as_ref())))
     }
 
-    /// Whether the next read has an outcome that the socket will not announce.
+    /// Returns whether the next read will return buffered plaintext or end of stream, which socket
+    /// readiness will not signal.
     pub fn has_unread(&self) -> bool {
         !self.unread.is_empty() || self.peer_closed
     }
 
-    /// Whether records wait to be written to the socket.
+    /// Returns whether TLS records are waiting to be written to the socket.
     pub fn wants_write(&self) -> bool {
         !self.unsent.is_empty()
     }
 
-    /// How many more bytes are needed, at least, to complete the current record; `None` between records.
+    /// Returns the minimum number of bytes still needed to complete the current record, or `None`
+    /// between records.
     pub fn missing(&self) -> Option<usize> {
         let total = match self.incomplete.as_slice() {
             [] => return None,
@@ -128,8 +135,9 @@ impl TlsSession {
         Some(total.saturating_sub(self.incomplete.len()))
     }
 
-    /// Fills `into` from what was left over and from one read of the socket. The end of the stream is
-    /// `UnexpectedEof`, with or without close_notify: frames carry their own length.
+    /// Fills `into` from leftover plaintext and from one read of the socket. End of stream is
+    /// reported as `UnexpectedEof` with or without close_notify, because protocol frames carry
+    /// their own length.
     pub fn read(
         &mut self,
         mut socket: impl Read + Write,
@@ -158,7 +166,7 @@ impl TlsSession {
         let (front, space) = buffer.split_at_mut(kept);
         progress.received = match self.receive(&mut socket, space) {
             Ok(received) => received,
-            // The next read meets the end of the stream again.
+            // Return the plaintext first. The next read will hit the end of the stream again.
             Err(_) if progress.plaintext > 0 => return Ok(progress),
             Err(error) => return Err(error),
         };
@@ -186,7 +194,8 @@ impl TlsSession {
         }
     }
 
-    /// Processes all complete records and keeps the rest. Returns how much plaintext went to `into`.
+    /// Processes all complete records and keeps the rest. Returns the number of plaintext bytes
+    /// written to `into`.
     fn decrypt(
         &mut self,
         socket: impl Write,
@@ -230,7 +239,8 @@ impl TlsSession {
     }
 
     fn send_alert(&mut self, socket: impl Write) -> io::Result<usize> {
-        // While rustls has output it does not read the input, which it must not see again after an error.
+        // While rustls has pending output, it does not read its input. This matters because it must
+        // not see the input again after an error.
         while self.connection.wants_write()
             && let Ok(ConnectionState::EncodeTlsData(alert)) =
                 self.connection.process_tls_records(&mut []).state
@@ -240,7 +250,8 @@ impl TlsSession {
         self.flush(socket)
     }
 
-    /// Sends what is left of earlier writes, and returns how much that was. `WouldBlock`: some is still left.
+    /// Sends the ciphertext left over from earlier writes, and returns its size. Fails with
+    /// `WouldBlock` if some is still left.
     pub fn flush(&mut self, socket: impl Write) -> io::Result<usize> {
         self.check()?;
         let unsent = mem::take(&mut self.unsent);
@@ -251,8 +262,8 @@ impl TlsSession {
         }
     }
 
-    /// Encrypts and sends the beginning of `parts`, and returns how many bytes were consumed. Ciphertext that the
-    /// socket did not accept is sent by the next write or flush.
+    /// Encrypts and sends the beginning of `parts`, and returns how many bytes were consumed.
+    /// Ciphertext that the socket did not accept is sent by the next write or flush.
     pub fn write(
         &mut self,
         mut socket: impl Write,
@@ -285,7 +296,7 @@ impl TlsSession {
         Ok(plaintext.len())
     }
 
-    /// Sends close_notify, if the socket takes it at once.
+    /// Sends close_notify, if the socket accepts it without blocking.
     pub fn close(&mut self, mut socket: impl Write) -> io::Result<()> {
         self.flush(&mut socket)?;
         let mut record = [0; WRITE_OVERHEAD];
@@ -300,7 +311,7 @@ impl TlsSession {
         Ok(())
     }
 
-    /// Sends what the socket takes, and keeps the rest.
+    /// Sends as much as the socket accepts, and keeps the rest.
     fn send(&mut self, mut socket: impl Write, mut records: &[u8]) -> io::Result<()> {
         while !records.is_empty() {
             match socket.write(records) {
@@ -316,8 +327,8 @@ impl TlsSession {
         Ok(())
     }
 
-    /// Reports the buffers to the budget. They do not count as inbound frames: that limit stops reading, and only
-    /// reading frees an incomplete record.
+    /// Reports the buffers' size to the memory limiter. They do not count as inbound frames,
+    /// because that limit stops reading, and only reading can free an incomplete record.
     fn charge(&mut self) {
         self.set_charge(
             self.incomplete.capacity() + self.unread.capacity() + self.unsent.capacity(),
@@ -351,7 +362,8 @@ impl fmt::Debug for TlsSession {
     }
 }
 
-/// Appends a record generated by rustls, which reveals its size only by refusing a smaller buffer.
+/// Appends a record generated by rustls. rustls reveals the record's size only by rejecting a
+/// buffer that is too small.
 fn append<Side>(mut message: EncodeTlsData<'_, Side>, output: &mut Vec<u8>) -> io::Result<()> {
     if let Err(EncodeError::InsufficientSize(size)) = message.encode(&mut []) {
         let start = output.len();

@@ -1,6 +1,7 @@
 //! The signature algorithms that the broker verifies in a peer's certificates and handshake.
 //!
-//! ring has no P-521, and no ECDSA with SHA-512. Java accepts both, so RustCrypto's curves add them.
+//! ring supports neither P-521 nor ECDSA with SHA-512. Java accepts both, so they are added using
+//! RustCrypto's curves.
 
 use p521::ecdsa::signature::{self, hazmat::PrehashVerifier};
 use ring::digest::{self, SHA256, SHA384, SHA512};
@@ -28,7 +29,8 @@ enum Hash {
 #[derive(Debug)]
 struct Ecdsa(Curve, Hash);
 
-/// TLS 1.3 uses only the first algorithm of a scheme, so P-521 leads those with SHA-512. TLS 1.2 tries all of them.
+/// The algorithms added to ring's. TLS 1.3 uses only the first algorithm of a scheme, so P-521
+/// comes first among those with SHA-512. TLS 1.2 tries all of them.
 static ADDED: [(SignatureScheme, Ecdsa); 5] = [
     (
         SignatureScheme::ECDSA_NISTP521_SHA512,
@@ -52,7 +54,8 @@ static ADDED: [(SignatureScheme, Ecdsa); 5] = [
     ),
 ];
 
-/// rustls takes these tables only as static slices, so they are leaked once.
+/// All supported algorithms. rustls accepts these tables only as static slices, so they are leaked
+/// once.
 static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = crypto::ring::default_provider().signature_verification_algorithms;
     let mut all = ring.all.to_vec();
@@ -71,7 +74,7 @@ static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     }
 });
 
-/// ring's provider with the added algorithms.
+/// Returns ring's crypto provider, extended with the added algorithms.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
         signature_verification_algorithms: *ALGORITHMS,
@@ -79,9 +82,10 @@ pub fn provider() -> CryptoProvider {
     }
 }
 
-/// Whether signatures of a key can be verified. `key_info` is the content of its SubjectPublicKeyInfo.
+/// Returns whether the broker can verify signatures made with a key. `key_info` is the content of
+/// the key's SubjectPublicKeyInfo.
 pub(super) fn supports(key_info: &[u8]) -> bool {
-    /// The bytes of the modulus of the smallest RSA key that ring accepts.
+    /// Modulus length in bytes of the smallest RSA key that ring accepts.
     const RSA_MIN: usize = 2048 / 8;
     // Two bytes of tag and length precede the algorithm identifier.
     let names =

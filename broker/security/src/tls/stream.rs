@@ -1,4 +1,5 @@
-//! A [`TlsSession`] as a stream of tokio, so that HTTPS has the bounds and the accounting of the binary protocol.
+//! Wraps a [`TlsSession`] as a tokio stream, so that HTTPS has the same limits and memory
+//! accounting as the binary protocol.
 
 use super::session::{FRAGMENT, Scratch, TlsSession};
 use std::cell::RefCell;
@@ -11,9 +12,9 @@ thread_local! {
     static SCRATCH: RefCell<Scratch> = RefCell::default();
 }
 
-/// A socket whose handshake is over.
+/// An async TLS stream over a socket whose handshake is complete.
 pub struct TlsStream<S> {
-    /// The connection.
+    /// The underlying socket.
     pub socket: S,
     /// The TLS state of the connection.
     pub session: Box<TlsSession>,
@@ -41,11 +42,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<S> {
     ) -> Poll<io::Result<()>> {
         let into = buffer.initialize_unfilled_to(buffer.remaining().min(FRAGMENT));
         let mut len = 0;
-        // Records without plaintext cannot hold the thread: tokio's socket yields after some reads.
+        // Records without plaintext cannot monopolize the thread, because tokio's socket yields
+        // after a number of reads.
         while len == 0 && !into.is_empty() {
             match ready!(self.poll(cx, |tls, socket, scratch| tls.read(socket, scratch, into))) {
                 Ok(progress) => len = progress.plaintext,
-                // Requests carry their own length, so a truncated one is detected.
+                // Treat a missing close_notify as a normal end of stream. HTTP requests carry their
+                // own length, so truncation is still detected.
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
                 Err(error) => return Poll::Ready(Err(error)),
             }
@@ -64,7 +67,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
-    /// One record at a time: an unauthenticated client may request the page's files and never read them.
+    /// Writes one TLS record at a time to limit buffered ciphertext, because an unauthenticated
+    /// client may request the web UI's files and never read them.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -78,7 +82,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
         })
     }
 
-    /// Otherwise hyper would copy whole bodies into a buffer of its own.
+    /// Returns true, because hyper would otherwise copy whole bodies into its own buffer.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -88,14 +92,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TlsStream<S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // A repeated close only sends what is left of the first.
+        // Calling `close` again is safe: it only sends what is left of the first close_notify.
         ready!(self.poll(cx, |tls, socket, _| tls.close(socket)))?;
         ready!(self.as_mut().poll_flush(cx))?;
         Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
 
-/// A socket that answers `WouldBlock` when it has arranged to wake the task.
+/// Adapts an async socket to `Read` and `Write`, returning `WouldBlock` after it has registered the
+/// task's waker.
 struct Polled<'a, 'b, S>(&'a mut S, &'a mut Context<'b>);
 
 fn at_once<T>(poll: Poll<io::Result<T>>) -> io::Result<T> {

@@ -30,7 +30,8 @@ fn install(dir: &TempDir, identity: &CertifiedKey<KeyPair>) -> Settings {
     }
 }
 
-/// The broker's end of a socket that moves only so many bytes in each direction until it is topped up.
+/// A fake server-side socket that transfers only a limited number of bytes in each direction until
+/// its allowance is refilled.
 #[derive(Default)]
 struct Wire {
     inbound: VecDeque<u8>,
@@ -72,7 +73,7 @@ struct Pair {
     server: TlsSession,
     wire: Wire,
     memory: Arc<BufferMemory>,
-    /// Plaintext that the client got.
+    /// The plaintext that the client has received.
     answers: Vec<u8>,
 }
 
@@ -136,7 +137,7 @@ impl Pair {
     }
 }
 
-/// The value, unless the call would block. Any other error fails the test.
+/// Returns the value, or `None` if the call would block. Any other error fails the test.
 fn ready<T>(result: io::Result<T>) -> Option<T> {
     result
         .inspect_err(|error| assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}"))
@@ -162,7 +163,7 @@ proptest! {
         let sent: Vec<u8> = (0..(200 * step.min(room)).min(200_000)).map(|n| (n % 251) as u8).collect();
         let (early, late) = sent.split_at(cut.index(sent.len()));
         let mut pair = Pair::new(tls13, fragment);
-        // It follows right behind the client's last message of the handshake.
+        // This data directly follows the client's last handshake message.
         pair.client.writer().write_all(early).unwrap();
         pair.shake_hands(step);
         prop_assert_eq!(pair.client.refresh_traffic_keys().is_ok(), tls13);

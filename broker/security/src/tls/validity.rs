@@ -4,11 +4,12 @@ use std::time::{Duration, UNIX_EPOCH};
 use yasna::models::TaggedDerValue;
 use yasna::tags::{TAG_GENERALIZEDTIME, TAG_UTCTIME};
 
-/// The log warns this long before a certificate expires, in seconds, but only in the last quarter of its lifetime:
-/// short-lived certificates are normally renewed before that.
+/// Seconds before a certificate expires at which a warning is logged. The warning is limited to the
+/// last quarter of the certificate's lifetime, because short-lived certificates are normally
+/// renewed before that.
 const NOTICE: u64 = 14 * 24 * 3600;
 
-/// The first and the last second in which a certificate is valid, since the Unix epoch.
+/// A certificate's validity period: the first and last valid second, since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Validity {
     pub(super) not_before: u64,
@@ -16,10 +17,11 @@ pub(super) struct Validity {
 }
 
 impl Validity {
-    /// `None` if the bytes are not an X.509 certificate.
+    /// Extracts the validity period. Returns `None` if the bytes are not an X.509 certificate.
     pub(super) fn of(certificate: &[u8]) -> Option<Self> {
         let mut signed = members(members(certificate)?.first()?)?.into_iter();
-        // The optional version has the tag [0]. Serial number, signature algorithm and issuer precede the validity.
+        // The optional version has the tag [0]. Serial number, signature algorithm and issuer
+        // precede the validity.
         let has_version = signed.next()?.starts_with(&[0xa0]);
         let period = members(&signed.nth(2 + usize::from(has_version))?)?;
         let time =
@@ -34,7 +36,8 @@ impl Validity {
         (self.not_before..=self.not_after).contains(&now)
     }
 
-    /// The end of a sentence about the certificate, if the operator has to act at the time `now`.
+    /// Returns a warning if the certificate is invalid or about to expire at time `now`. The text
+    /// completes a sentence whose subject is the certificate.
     pub(super) fn warning(self, now: u64) -> Option<String> {
         let date =
             |seconds| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds));
@@ -54,7 +57,7 @@ impl Validity {
     }
 }
 
-/// The encoded members of a SEQUENCE.
+/// Returns the DER-encoded members of an ASN.1 SEQUENCE.
 fn members(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
     yasna::parse_ber(sequence, |reader| {
         reader.collect_sequence_of(|member| member.read_der())
@@ -62,7 +65,8 @@ fn members(sequence: &[u8]) -> Option<Vec<Vec<u8>>> {
     .ok()
 }
 
-/// Reads `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ`. A time before 1970 counts as 0.
+/// Parses `YYMMDDHHMMSSZ` or `YYYYMMDDHHMMSSZ` to seconds since the Unix epoch. A time before 1970
+/// becomes 0.
 fn seconds(time: &TaggedDerValue) -> Option<u64> {
     let text = str::from_utf8(time.value()).ok()?;
     let text = match time.tag() {

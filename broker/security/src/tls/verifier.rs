@@ -7,10 +7,12 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 
-/// Accepts a certificate that chains to the trust file and, as Java does, one that is itself in the file.
+/// Accepts a client certificate that chains to the trust file or, as in Java, that is itself in the
+/// trust file.
 ///
-/// webpki refuses the second kind if it is marked as an authority, which `openssl req -x509` does by default. Accepting
-/// it grants nothing new: the owner of a key in the trust file can issue a certificate for any role.
+/// webpki rejects the second kind if it is marked as a CA, which `openssl req -x509` does by
+/// default. Accepting it grants nothing new, because the owner of a key in the trust file can issue
+/// a certificate for any role.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     pub(super) trusted: Vec<CertificateDer<'static>>,
