@@ -1,11 +1,19 @@
-//! Publishes the same frames again and again through the receive buffer, the decoder, the engine and a log in memory, on one core and
-//! without sockets, so that its instructions can be counted: `scripts/count-instructions`.
+//! Repeatedly publishes the same frames through the receive buffer, the decoder, the engine and an
+//! in-memory log, on one core and without sockets, so that `scripts/count-instructions` can count
+//! the instructions of the publish path.
 //!
-//! `publish_path MODE INPUT COUNT`: MODE as `inProgressRequestFrameMemoryLimitEnabled` takes it; INPUT `single` (1 KiB messages, one
-//! per read), `full` (1 KiB messages, reads that fill the buffer), `split` (1 KiB messages, reads of 5,000 bytes, so that each ends
-//! inside a frame), `large` (256 KiB messages), `small` (128 B messages, a hundred per read), `dispatch` (the same with an Exclusive
-//! consumer, which gets, acknowledges and gives back permits for each), `shared` (with a Shared one), `key-shared` (with a Key_Shared
-//! one, and a hundred keys) or `segment` (`dispatch` on a segment of a scalable topic).
+//! Usage: `publish_path MODE INPUT COUNT`. MODE is a value of
+//! `inProgressRequestFrameMemoryLimitEnabled`. INPUT is one of:
+//! - `single`: 1 KiB messages, one per read.
+//! - `full`: 1 KiB messages, with reads that fill the buffer.
+//! - `split`: 1 KiB messages, with reads of 5,000 bytes, so that each read ends inside a frame.
+//! - `large`: 256 KiB messages.
+//! - `small`: 128 B messages, a hundred per read.
+//! - `dispatch`: like `small`, with an Exclusive consumer that receives and acknowledges each
+//!   message and returns its permit.
+//! - `shared`: like `dispatch`, with a Shared consumer.
+//! - `key-shared`: like `dispatch`, with a Key_Shared consumer and a hundred keys.
+//! - `segment`: like `dispatch`, on a segment of a scalable topic.
 
 #![allow(
     clippy::unwrap_used,
@@ -30,10 +38,10 @@ use vela_limiter::{BufferMemory, MemoryLimiter, Mode, over_share};
 use vela_proto::command_subscribe::SubType;
 use vela_simulator::client::say;
 
-/// Bytes of receive memory that may be retained: what is published here stays far below.
+/// Limit on retained receive memory, in bytes. This benchmark stays far below it.
 const LIMIT: i64 = 256 << 20;
 
-/// As the runtime counts roots.
+/// Reports receive buffer allocations to the memory limiter, as the real runtime does.
 struct Counted(Arc<MemoryLimiter>);
 
 impl Accounting for Counted {
@@ -55,11 +63,11 @@ struct Driver {
     cumulation: Cumulation,
     decoder: FrameDecoder,
     now: Now,
-    /// Bytes that one read brings at most.
+    /// Maximum number of bytes per read.
     read_max: usize,
-    /// Bytes sent to the client.
+    /// Number of bytes sent to the client.
     sent: usize,
-    /// What the client was sent, while it listens.
+    /// The bytes sent to the client, captured only while this is `Some`.
     heard: Option<Vec<u8>>,
     events: Vec<WalEvent>,
 }
@@ -119,7 +127,8 @@ impl Driver {
         }
     }
 
-    /// Receives all of `bytes` in the largest possible reads, each followed by a turn of the core.
+    /// Receives all of `bytes` in the largest possible reads, each followed by an event loop
+    /// iteration.
     fn receive(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let n = self.read(bytes);
@@ -129,7 +138,8 @@ impl Driver {
         }
     }
 
-    /// One read, by the rules of the runtime.
+    /// Performs one read, following the same rules as the real runtime. Returns the number of bytes
+    /// read.
     fn read(&mut self, bytes: &[u8]) -> usize {
         assert_eq!(self.engine.read_rule(self.conn), ReadRule::Read);
         assert!(self.engine.wants_frames(self.conn));
@@ -165,7 +175,8 @@ impl Driver {
         self.engine.end_of_read(self.now);
     }
 
-    /// Runs turns until nothing is left to do. Blocks are committed and output is sent at once.
+    /// Runs event loop iterations until no work is left. Log writes are committed and output is
+    /// sent immediately.
     fn turn(&mut self) {
         loop {
             let more = self.engine.end_of_turn(self.now);
@@ -235,7 +246,8 @@ impl Driver {
     }
 }
 
-/// What is counted: each of `calls` is received as a whole, with everything that comes of it.
+/// The function whose instructions are counted: receives each of `calls` completely, including all
+/// resulting work.
 #[inline(never)]
 fn publish_all(driver: &mut Driver, calls: &[Bytes]) {
     for frames in calls {
@@ -256,7 +268,7 @@ fn scalable(driver: &mut Driver) -> &'static str {
     "segment://public/default/counted/0000-ffff-0"
 }
 
-/// Subscribes, and has `count` messages delivered. Returns the position of the first.
+/// Subscribes, and publishes `count` messages for delivery. Returns the first message's position.
 fn subscribe(driver: &mut Driver, topic: &str, sub_type: SubType, count: usize) -> (u64, u64) {
     let mut subscribe = say::subscribe(topic, "s", false, 1, 2);
     subscribe.sub_type = sub_type as i32;
@@ -317,13 +329,13 @@ fn main() {
         let send = say::send_keyed(1, 7, None, 1_700_000_000_000, key.as_deref(), &payload);
         frames.extend_from_slice(&send);
     }
-    // What grows and settles once is not the cost of a message.
+    // Warm up first, so that one-time allocations are not counted as per-message cost.
     let warm = 2000usize.div_ceil(per_call).min(count / per_call);
     let mut calls = vec![frames.clone().freeze(); warm + count / per_call];
     if let Some(sub_type) = sub_type {
         let (ledger, mut entry) = subscribe(&mut driver, topic, sub_type, per_call);
         for call in &mut calls {
-            // What the call before published is acknowledged.
+            // Each call acknowledges the messages that the previous call published.
             let ids = (entry..entry + per_call as u64).map(|entry| say::id(ledger, entry));
             let ack = say::ack(1, ids.collect(), false, None);
             entry += per_call as u64;
@@ -358,7 +370,7 @@ fn main() {
     assert_eq!(left, 0, "all receive memory is given back");
 }
 
-/// The same, under a name that is not counted.
+/// A copy of `publish_all` for the warm-up, under a name whose instructions are not counted.
 #[inline(never)]
 fn publish_all_warm(driver: &mut Driver, calls: &[Bytes]) {
     for frames in calls {

@@ -1,6 +1,7 @@
-//! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`, `vela why`,
-//! `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`, `vela migrate`, `vela upgrade`,
-//! `vela undelete`, `vela allow-settings`, and the commands of [`manage`].
+//! The command line: `vela [broker] [--conf file] [--setting value]...`, `vela config [--json]`,
+//! `vela why`, `vela reshard`, `vela check`, `vela repair`, `vela restore`, `vela relocate`,
+//! `vela migrate`, `vela upgrade`, `vela undelete`, `vela allow-settings`, and the commands of
+//! [`manage`].
 
 mod allow_settings;
 mod backup;
@@ -21,18 +22,18 @@ use vela_config::{self as config, Conf, DEFINITIONS, Definition, Effective, GROU
 /// The command that the command line selects.
 #[derive(Debug)]
 pub enum Invocation {
-    /// Run the broker, unless [`repair::run`] finds another command, such as `vela check`.
+    /// Run the broker, unless [`repair::run`] recognizes another command, such as `vela check`.
     Broker(Effective),
-    /// Give the data directory the number of shards that the settings name.
+    /// Reshard the data directory to the number of shards in the settings.
     Reshard(Effective),
-    /// Show the effective settings, as JSON if true.
+    /// Print the effective settings, as JSON if the flag is true.
     Config(Effective, bool),
 }
 
-/// The environment variable that names a file as `--conf` does.
+/// The environment variable that names a configuration file, like `--conf`.
 const CONF: &str = "VELA_CONF";
 
-/// The flag of a setting.
+/// Builds the command-line flag for a setting.
 fn setting_flag(definition: &'static Definition) -> Arg {
     let mut help = definition.doc.trim().to_owned();
     match (definition.unit, definition.examples()) {
@@ -50,10 +51,11 @@ fn setting_flag(definition: &'static Definition) -> Arg {
         .visible_aliases(definition.aliases)
         .value_name("VALUE")
         .help(help)
-        // A repeated flag: the last one counts, as in most tools.
+        // If a flag is repeated, the last value wins, as in most tools.
         .overrides_with(definition.name)
         .action(ArgAction::Set);
-    // Switches may stand alone: `--core-ports`, `--allow-auto-topic-creation`.
+    // Boolean flags may be given without a value, such as `--core-ports` or
+    // `--allow-auto-topic-creation`.
     if default == "true" || default == "false" || definition.name == "corePorts" {
         arg.num_args(0..=1).default_missing_value("true")
     } else {
@@ -61,7 +63,8 @@ fn setting_flag(definition: &'static Definition) -> Arg {
     }
 }
 
-/// `--conf`, and a flag for each setting under the heading of its group. The short help has only the first group.
+/// Returns `--conf` and a flag for each setting, under its group's heading. The short help shows
+/// only the first group.
 fn setting_flags() -> Vec<Arg> {
     let flags = GROUPS.iter().enumerate().flat_map(|(place, group)| {
         let flags = group.settings().into_iter().map(setting_flag);
@@ -79,7 +82,8 @@ fn setting_flags() -> Vec<Arg> {
     std::iter::once(conf).chain(flags).collect()
 }
 
-/// Plain `vela` accepts all settings, but its help shows only the common ones.
+/// Hides a flag from the help of plain `vela` unless it is a common setting. Hidden flags are still
+/// accepted.
 fn common_only(flag: &Arg) -> Arg {
     let is_rare = flag.is_hide_short_help_set() && flag.get_long() != Some("storage-url");
     let heading = GROUPS.first().map_or("", |it| it.title);
@@ -89,7 +93,8 @@ fn common_only(flag: &Arg) -> Arg {
         .help_heading(heading)
 }
 
-/// A command that works on the data directory accepts all settings, but its help shows only the relevant ones.
+/// Hides all but the relevant `flags` from the help of a command that works on the data directory.
+/// Hidden flags are still accepted.
 fn showing(flags: &'static [&'static str]) -> impl FnOnce(Command) -> Command {
     move |command| {
         command.mut_args(|flag| {
@@ -106,7 +111,7 @@ fn showing(flags: &'static [&'static str]) -> impl FnOnce(Command) -> Command {
     }
 }
 
-/// The command line's grammar.
+/// Returns the clap definition of the `vela` command line.
 #[must_use]
 pub fn command() -> Command {
     let settings = setting_flags();
@@ -155,23 +160,24 @@ pub fn command() -> Command {
         .mut_subcommand("undelete", |it| showing(undelete::SHOWN)(it).mut_arg("dataDir", |it| it.hide(true)))
         .mut_subcommand("repair", showing(&["storage-url", "metadata-store-url", "cluster-name", "journal-url", "journal-is-lost", "bucket-is-lost", "yes"]))
         .mut_subcommand("allow-settings", showing(&["storage-url", "metadata-store-url", "cluster-name"]))
-        // Settings mean nothing to the subcommands below.
+        // The subcommands below do not accept broker settings.
         .subcommand(upgrade::command())
         .subcommand(why::command())
         .subcommands(manage::commands())
         .subcommand(vela_security::authentication::cli::command())
 }
 
-/// The subcommand, if it has the flags of settings.
+/// Returns the name and arguments of the subcommand that holds the setting flags. Defaults to
+/// `broker`.
 fn with_settings(matches: &ArgMatches) -> (&str, &ArgMatches) {
     let subcommand = matches.subcommand().filter(|(name, _)| *name != "upgrade");
     subcommand.unwrap_or(("broker", matches))
 }
 
-/// Reads Pulsar's forms of configuration: the file that `matches` or [`CONF`] name, and `variables`.
+/// Reads Pulsar-style configuration: the file named by `matches` or [`CONF`], and `variables`.
 ///
 /// # Errors
-/// As [`Conf::read`].
+/// Fails as [`Conf::read`] does.
 pub fn conf(matches: &ArgMatches, variables: Vec<(String, String)>) -> Result<Conf, String> {
     let (_, inner) = with_settings(matches);
     let named = variables.iter().find(|(name, _)| name == CONF);
@@ -203,13 +209,15 @@ pub fn interpret(
     let effective = config::resolve_with(&flags, &variables, conf)?;
     Ok(match name {
         "config" => Invocation::Config(effective, inner.get_flag("json")),
-        // A program that embeds the broker answers `Reshard` with the real command, so `repair::run` does the dry run.
+        // A program that embeds the broker handles `Reshard` by really resharding, so a dry run is
+        // left to `repair::run`.
         "reshard" if !dry_run::is_set(inner) => Invocation::Reshard(effective),
         _ => Invocation::Broker(effective),
     })
 }
 
-/// A warning for each `VELA_` variable that is no setting. A typing error there would otherwise go unnoticed.
+/// Returns a warning for each `VELA_` environment variable that is not a setting. A typo would
+/// otherwise go unnoticed.
 pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
     let known = |name: &str| name == CONF || DEFINITIONS.iter().any(|d| d.variable() == name);
     let mut lines: Vec<_> = names
@@ -221,7 +229,7 @@ pub fn unknown_variables(names: impl Iterator<Item = String>) -> Vec<String> {
     lines
 }
 
-/// The table that `vela config` prints.
+/// Returns the table that `vela config` prints.
 #[must_use]
 pub fn table(effective: &Effective) -> String {
     let width = DEFINITIONS
@@ -246,7 +254,8 @@ pub fn table(effective: &Effective) -> String {
     text
 }
 
-/// The settings as a JSON object: name to value, source, unit, and whether the setting is dynamic.
+/// Returns the settings as a JSON object that maps each name to its value, source, unit and other
+/// attributes.
 #[must_use]
 pub fn json(effective: &Effective) -> String {
     let mut settings = serde_json::Map::new();

@@ -1,6 +1,6 @@
 //! The `vela` command.
 
-// `println!` panics when its reader has gone.
+// `println!` panics if standard output has been closed.
 #![deny(clippy::print_stdout)]
 
 use std::io::{ErrorKind, Write};
@@ -37,7 +37,7 @@ fn main() -> ExitCode {
 }
 
 fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
-    // A name that is not UTF-8 cannot be a setting.
+    // Skip variables whose names are not UTF-8, which cannot be settings.
     let variables = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let mut warnings = cli::unknown_variables(variables);
     let texts = std::env::vars_os()
@@ -86,7 +86,8 @@ fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
                 Some(unserved) => tracing::warn!("{unserved}"),
                 None => {}
             }
-            // Pulsar's standalone.conf names a status file that few machines have.
+            // Warn about a missing status file, because Pulsar's standalone.conf names a file that
+            // few machines have.
             let status = effective.settings.status_file_path.as_deref();
             if let Some(file) = status.filter(|file| !Path::new(file).exists()) {
                 tracing::warn!(
@@ -105,7 +106,7 @@ fn run_with_settings(matches: &clap::ArgMatches) -> ExitCode {
     }
 }
 
-/// Prints a command's result. A closed pipe, as from `head`, is no error.
+/// Prints a command's result. A closed pipe, as caused by `head`, is not an error.
 fn print(text: impl std::fmt::Display) -> ExitCode {
     match writeln!(std::io::stdout(), "{text}") {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -128,7 +129,7 @@ fn reshard(settings: &config::Settings) -> ExitCode {
     }
 }
 
-/// Returns whether the broker stopped cleanly.
+/// Runs the broker, and returns whether it stopped cleanly.
 fn run_broker(mut effective: config::Effective) -> Result<bool, runtime::StartError> {
     if let Some(line) = effective.settings.cluster_warning() {
         tracing::warn!("{line}");

@@ -1,4 +1,4 @@
-//! The calls that run a broker, and those that work on the data of a stopped one.
+//! The entry points that run a broker, and that operate on a stopped broker's data.
 
 use std::io::Write;
 
@@ -15,21 +15,22 @@ pub use vela_security::unauthenticated::UnauthenticatedCounts;
 #[doc(hidden)]
 pub use vela_system::RateTable;
 
-/// The Git commit of the build; empty if unknown. Only this crate knows it, so a commit recompiles no crate below.
+/// The Git commit of the build, or empty if unknown. Only this crate embeds it, so that a new
+/// commit does not recompile the other crates.
 pub(crate) const COMMIT: &str = env!("COMMIT_OF_VELA");
 
-/// Runs the broker until SIGTERM, SIGINT or SIGHUP. True: it ended cleanly.
+/// Runs the broker until SIGTERM, SIGINT or SIGHUP. Returns true if it stopped cleanly.
 ///
-/// Prints one line on standard output when it takes connections:
-/// `vela is ready: pulsar://HOST:PORT http://HOST:WEBPORT`, followed by the URLs with TLS.
+/// Prints one line on standard output once it accepts connections: `vela is ready:
+/// pulsar://HOST:PORT http://HOST:WEBPORT`, followed by any TLS URLs.
 ///
 /// # Errors
-/// [`StartError`] if it cannot start; nothing is left running then.
+/// [`StartError`] if the broker cannot start. Nothing is left running in that case.
 pub fn run(settings: &Settings) -> Result<bool, StartError> {
     vela_runtime::serve(settings, COMMIT, &announce)
 }
 
-/// Prints the line on standard output that scripts wait for.
+/// Prints the "ready" line that scripts wait for to standard output.
 fn announce(addresses: &str) {
     let mut out = std::io::stdout().lock();
     if let Err(error) = writeln!(out, "vela is ready: {addresses}").and_then(|()| out.flush()) {

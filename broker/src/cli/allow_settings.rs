@@ -1,4 +1,5 @@
-//! `vela allow-settings`: confirms weaker guarded settings without a change of the broker's configuration.
+//! `vela allow-settings`: confirms a weakening of the settings that protect stored data, without
+//! editing the broker's configuration.
 
 use std::error::Error;
 

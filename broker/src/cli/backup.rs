@@ -1,4 +1,4 @@
-//! The terminal interface of `vela restore` and `vela check` for a single broker's backup.
+//! The command-line interface of `vela restore` and `vela check` for a single broker's backup.
 
 use std::error::Error;
 
@@ -11,16 +11,16 @@ use vela_config::Settings;
 use super::dry_run;
 use super::repair::{progress, say};
 
-/// A time, or an age as of `now`, in milliseconds since 1970.
+/// Parses a timestamp, or an age relative to `now`, to milliseconds since the Unix epoch.
 fn parse_time(text: &str, now: Timestamp) -> Result<u64, &'static str> {
     let by_age = || {
-        // 14:30:00 is a span too, but is meant as a time of day.
+        // Reject text with a colon: 14:30:00 parses as a duration, but is meant as a time of day.
         let age = text.parse::<Span>().ok().filter(|_| !text.contains(':'))?;
         let age = age.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
-        // "10m ago" is negative.
+        // Use the absolute value, because "10m ago" parses as a negative duration.
         now.checked_sub(age.abs()).ok()
     };
-    // A shorter number is more likely seconds, or an age that lacks its unit.
+    // Require 13 digits. A shorter number is more likely seconds, or an age without its unit.
     let by_millis =
         || Timestamp::from_millisecond(text.parse().ok().filter(|_| text.len() == 13)?).ok();
     let time = text.parse().ok().or_else(by_age).or_else(by_millis);
@@ -30,7 +30,7 @@ fn parse_time(text: &str, now: Timestamp) -> Result<u64, &'static str> {
     )
 }
 
-/// `--at`.
+/// Returns the `--at` flag, which selects a restore point by time.
 pub(super) fn at() -> Arg {
     Arg::new("at")
         .long("at")

@@ -1,10 +1,10 @@
-//! `--dry-run` of the commands that work on stored data.
+//! The `--dry-run` flag of the commands that modify stored data.
 
 use clap::{Arg, ArgAction, ArgMatches};
 
 pub(super) const FLAG: &str = "dry-run";
 
-/// The flag of a command whose dry run does not check the `unchecked` things.
+/// Returns the `--dry-run` flag. `unchecked` tells the user what the dry run does not verify.
 pub(super) fn flag(unchecked: &str) -> Arg {
     let help = format!("Report what would be done, and change nothing. Not checked: {unchecked}");
     Arg::new(FLAG)
@@ -17,7 +17,7 @@ pub(super) fn is_set(flags: &ArgMatches) -> bool {
     flags.get_flag(FLAG)
 }
 
-/// Ends a dry run whose checks have passed.
+/// Prints the plan at the end of a dry run whose checks have passed.
 pub(super) fn report(plan: &str) {
     super::manage::report(plan);
     super::manage::report("Dry run: nothing was changed.");

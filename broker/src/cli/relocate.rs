@@ -1,4 +1,4 @@
-//! The terminal interface of `vela relocate`.
+//! The command-line interface of `vela relocate`.
 
 use std::error::Error;
 

@@ -1,4 +1,5 @@
-//! The terminal interface of `vela check` and `vela repair`: progress, the report, and the confirmation.
+//! The command-line interface of `vela check` and `vela repair`: progress output, the report, and
+//! the confirmation prompt.
 
 mod cluster;
 
@@ -17,11 +18,11 @@ use crate::offline::repair::{Examined, examine_with, fit_allocator};
 use vela_config::Settings;
 use vela_log_io::lock::DataDirError;
 
-/// The time between two progress lines of the same phase.
+/// The interval between progress lines of the same phase.
 const PROGRESS_EVERY: Duration = Duration::from_secs(2);
-/// The exit code for damage that is still there.
+/// The exit code if unrepaired damage remains.
 const DAMAGED: u8 = 1;
-/// The exit code for a command that could not do its work.
+/// The exit code if the command itself failed.
 const FAILED: u8 = 2;
 
 pub(super) fn commands() -> [Command; 2] {
@@ -52,8 +53,9 @@ pub(super) fn commands() -> [Command; 2] {
     ]
 }
 
-/// Runs the command on stored data that `matches` ask for, if any. The `main` of a program that embeds the broker gets
-/// new commands through this call.
+/// Runs the subcommand in `matches` if it is a command on stored data, such as `vela check`.
+/// Returns `None` otherwise. A program that embeds the broker gets newly added commands through
+/// this call.
 #[must_use]
 pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     let (name, outcome) = match matches.subcommand()? {
@@ -78,7 +80,8 @@ pub fn run(matches: &ArgMatches, settings: &Settings) -> Option<ExitCode> {
     })
 }
 
-/// Fails with the exit code of the real `vela reshard`, which is not [`FAILED`].
+/// Runs `vela reshard --dry-run`. Fails with the same exit code as a real `vela reshard`, which
+/// differs from [`FAILED`].
 fn plan_reshard(settings: &Settings) -> ExitCode {
     match crate::offline::reshard::plan_reshard(settings) {
         Ok(plan) => {
@@ -100,8 +103,9 @@ fn migrate(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Erro
     Ok(true)
 }
 
-/// Checks what the command line names. A bucket that only the file or the environment names is that of the directory,
-/// which is meant then.
+/// Runs `vela check` on the directory or bucket that the command line names. If only the
+/// configuration file or the environment names a bucket, that is the directory's backup, and the
+/// directory is checked.
 fn check(
     settings: &Settings,
     outer: &ArgMatches,
@@ -127,8 +131,9 @@ fn check(
     }
 }
 
-/// The settings of a migration name both a directory and a cluster. The directory is meant then, unless the command line
-/// names only the cluster.
+/// Returns whether the command applies to the cluster rather than the data directory. Settings for
+/// a migration name both, in which case the directory is meant unless the command line names only
+/// the cluster.
 fn means_cluster(settings: &Settings, names: impl Fn(&'static str) -> bool) -> bool {
     let is_named = names("storageUrl") || names("metadataStoreUrl");
     settings.is_cluster() && !names("dataDir") && (is_named || !has_directory(settings))
@@ -141,7 +146,8 @@ fn has_directory(settings: &Settings) -> bool {
 }
 
 fn check_bucket(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
-    // A cluster in format 1 that has lost its mark is known only to etcd.
+    // A cluster in storage format 1 whose marker object is lost from the bucket can be recognized
+    // only through etcd.
     match vela_cluster_io::is_cluster_prefix(settings)?
         || (settings.is_cluster() && vela_backup_io::list(settings)?.is_empty())
     {
@@ -150,7 +156,9 @@ fn check_bucket(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn
     }
 }
 
-/// A backup is also checked with all flags of its broker: while that runs, or is lost.
+/// Returns whether the data directory is in use or missing. Neither is fatal when checking a
+/// backup, which may be done with all the broker's flags while the broker is running or after its
+/// disk is lost.
 fn is_out_of_reach(error: &DataDirError) -> bool {
     matches!(
         error,
@@ -219,7 +227,7 @@ fn confirmed() -> io::Result<bool> {
     ask("Give up what is listed as lost, and make these changes?")
 }
 
-/// Whether the user answers yes.
+/// Asks a yes/no question on the terminal, and returns whether the user answered yes.
 pub(super) fn ask(question: &str) -> io::Result<bool> {
     eprint!("{question} [y/N] ");
     let mut answer = Vec::new();
@@ -230,7 +238,7 @@ pub(super) fn ask(question: &str) -> io::Result<bool> {
     ))
 }
 
-/// Prints a line. A closed pipe, as from `head`, is no error.
+/// Prints a line to standard output. A closed pipe, as caused by `head`, is not an error.
 pub(super) fn say(line: &str) -> io::Result<()> {
     match writeln!(io::stdout(), "{}", printable(line)) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -238,7 +246,8 @@ pub(super) fn say(line: &str) -> io::Result<()> {
     }
 }
 
-/// Prints progress to standard error when a phase begins, and periodically while it lasts.
+/// Returns a callback that prints progress to standard error when a phase starts, and periodically
+/// during the phase.
 pub(super) fn progress() -> impl Fn(&str, u64, u64) {
     let last = RefCell::new((String::new(), Instant::now()));
     move |work, done, all| {

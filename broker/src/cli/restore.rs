@@ -1,4 +1,5 @@
-//! The command line of `vela restore`: its flags, what they ask for, and the report of a restore in place.
+//! The command-line interface of `vela restore`: its flags, the kind of restore that they select,
+//! and the report of an in-place restore.
 
 use std::error::Error;
 
@@ -13,7 +14,7 @@ use super::dry_run;
 use super::repair::{progress, say};
 use crate::offline::{copy_to_cluster, copy_to_directory, plan_copy};
 
-/// The flags that the help shows.
+/// The flags that are shown in this command's help.
 pub(super) const SHOWN: &[&str] = &[
     "storage-url",
     "metadata-store-url",
@@ -82,17 +83,18 @@ pub(super) fn command() -> Command {
 
 #[derive(Debug, Eq, PartialEq)]
 enum Plan<'a> {
-    /// A directory from a single broker's backup.
+    /// Restore a data directory from a single broker's backup.
     Backup,
-    /// etcd from the cluster's bucket.
+    /// Restore a cluster in place, rebuilding its metadata store from its bucket.
     InPlace,
-    /// A directory from a cluster's point.
+    /// Create a data directory from a cluster's restore point.
     Directory,
-    /// A new cluster at this URL.
+    /// Create a new cluster at this URL.
     Cluster(&'a str),
 }
 
-/// What the flags ask for. A flag says more than a setting from a file or the environment, which may be a broker's.
+/// Determines the kind of restore that the flags request. A flag takes precedence over a setting
+/// from a file or the environment, which may have been written for a running broker.
 fn plan<'a>(
     settings: &Settings,
     outer: &ArgMatches,
@@ -129,7 +131,7 @@ fn plan<'a>(
     }
 }
 
-/// Returns whether the result is complete.
+/// Runs `vela restore`. Returns whether the restore is complete.
 pub(super) fn run(
     settings: &Settings,
     outer: &ArgMatches,
@@ -247,7 +249,8 @@ mod tests {
 
     use crate::cli::{Invocation, command, interpret};
 
-    /// The plan or the error, with etcd in the environment if the line begins with `ENV`.
+    /// Returns the selected plan or the error for a command line. If the line starts with `ENV`,
+    /// etcd is configured through the environment.
     fn outcome(line: &str, is_cluster: bool) -> String {
         let etcd = "etcd:http://127.0.0.1:1";
         let variable = |name: &str| {

@@ -1,4 +1,5 @@
-//! `vela undelete`: fetches topics from a restore point, and has `vela-client copy` append them to the running broker.
+//! `vela undelete`: fetches deleted topics from a restore point, and runs `vela-client copy` to
+//! append them to the running broker.
 
 mod points;
 mod search;
@@ -26,7 +27,7 @@ use crate::offline::excerpt::{Excerpt, PrivateBroker};
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// The flags that the help shows.
+/// The flags that are shown in this command's help.
 pub(super) const SHOWN: &[&str] = &[
     "storage-url",
     "cluster-name",
@@ -46,7 +47,8 @@ pub(super) const SHOWN: &[&str] = &[
     "tls-key-file",
 ];
 
-/// In `--work-dir`: the topics, the request once they are fetched, and the progress of the copy.
+/// Names within `--work-dir`: the fetched topics, the request (written once the fetch is complete),
+/// and the copy's progress.
 const DATA: &str = "undeleted-topics";
 const REQUEST: &str = "request";
 const COPIED: &str = "copied";
@@ -55,36 +57,38 @@ const INCOMPLETE: &str = "not everything is back; the same command continues";
 /// The exit code of `vela-client copy` for [`Copied::WithOmissions`].
 const HAS_OMISSIONS: i32 = 3;
 
-/// What a copy has achieved, from the best to the worst.
+/// The outcome of copying topics to the running broker, ordered from best to worst.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Copied {
     Everything,
-    /// The broker's policies keep some messages out, or discard them.
+    /// The target broker's policies rejected or discarded some messages.
     WithOmissions,
     Unfinished,
 }
 
 #[derive(Args)]
 struct Undelete {
-    /// A topic, or TENANT/NAMESPACE for its deleted topics
+    /// A topic, or TENANT/NAMESPACE to restore the namespace's deleted topics
     #[arg(value_parser = full_name)]
     name: String,
-    /// A new directory with room for these topics. With the same one, an interrupted run continues
+    /// A new directory with enough space for the topics. Use the same directory again to resume an
+    /// interrupted run
     #[arg(long, value_name = "DIR")]
     work_dir: PathBuf,
     /// The running broker: pulsar://HOST:PORT or pulsar+ssl://HOST:PORT
     #[arg(long, value_name = "URL", env = "PULSAR_URL")]
     service_url: String,
-    /// Leave out the messages that all subscriptions had acknowledged
+    /// Omit the messages that all subscriptions had acknowledged
     #[arg(long)]
     backlog_only: bool,
-    /// Bring them back into this namespace instead
+    /// Restore the topics into this namespace instead of their original namespace
     #[arg(long, value_name = "TENANT/NAMESPACE")]
     to_namespace: Option<String>,
-    /// Append the messages as of --at even if the topic of that time still exists, to undo a cleared backlog
+    /// Append the messages as of --at even if the topic still exists, for example to undo a cleared
+    /// backlog
     #[arg(long, requires = "at")]
     republish: bool,
-    /// Report what would come back, and change nothing
+    /// Report what would be restored, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -121,13 +125,13 @@ pub(super) fn command() -> Command {
         )
 }
 
-/// Returns whether the result is complete.
+/// Runs `vela undelete`. Returns whether everything was restored.
 pub(super) fn run(settings: &Settings, flags: &ArgMatches) -> Outcome<bool> {
     let it = Undelete::from_arg_matches(flags)?;
     if it.republish && is_namespace(&it.name) {
         return Err("--republish takes a topic, not a namespace".into());
     }
-    // A missing program and wrong credentials are found before a long download.
+    // Detect a missing `vela-client` and wrong credentials before the long download.
     it.copy_command()?;
     it.connection.json("GET", "/admin/v2/clusters", "")?;
     let _lock = lock(&it.work_dir)
@@ -169,7 +173,7 @@ fn lock(dir: &Path) -> std::io::Result<File> {
 }
 
 impl Undelete {
-    /// The name under which the topic or namespace is restored.
+    /// Returns the name under which the topic or namespace is restored.
     fn target_name(&self) -> String {
         match (&self.to_namespace, self.name.splitn(5, '/').nth(4)) {
             (None, _) => self.name.clone(),
@@ -178,7 +182,7 @@ impl Undelete {
         }
     }
 
-    /// The data directories that are still to be copied: one for each restore point.
+    /// Returns the fetched data directories that are still to be copied, one per restore point.
     fn excerpts(&self) -> Outcome<Vec<PathBuf>> {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.work_dir)? {
@@ -197,7 +201,8 @@ impl Undelete {
         Ok(found)
     }
 
-    /// Fetches the topics, unless an earlier run has: `--at 10m` would mean another point by now.
+    /// Fetches the topics from the bucket, unless an earlier run already did. Fetching again could
+    /// differ, because `--at 10m` would now select another restore point.
     fn fetch(&self, settings: &Settings, at: Option<&At>) -> Outcome<()> {
         let (name, file) = (&self.name, self.work_dir.join(REQUEST));
         let request = format!(
@@ -242,7 +247,7 @@ impl Undelete {
         Ok(())
     }
 
-    /// All of the command but its source.
+    /// Builds the `vela-client copy` command with all arguments except the source broker.
     fn copy_command(&self) -> Outcome<process::Command> {
         let program = std::env::current_exe()?.with_file_name("vela-client");
         if !program.try_exists()? {

@@ -1,4 +1,4 @@
-//! `vela upgrade`: has a running broker give its stored data the newest format.
+//! `vela upgrade`: asks a running broker to upgrade its stored data to the newest storage format.
 
 use std::error::Error;
 use std::io::{self, IsTerminal};
@@ -11,16 +11,17 @@ use super::web_client::WebClient;
 
 const PATH: &str = "/admin/v2/brokers/storage-format";
 
-/// Give the data of a running broker or cluster the newest format, which earlier versions cannot open
+/// Upgrade a running broker or cluster to the newest storage format, which earlier versions cannot
+/// open
 #[derive(Args)]
 #[command(
     after_help = "Exit code: 0 if it is done (or, with --dry-run, possible), 1 if it was declined, 2 if it could not be done."
 )]
 struct Upgrade {
-    /// Only show the format, and whether it can be raised
+    /// Only show the storage format, and whether it can be upgraded
     #[arg(long)]
     dry_run: bool,
-    /// Do not ask. Without a terminal it never does
+    /// Do not ask for confirmation (only asked on a terminal)
     #[arg(long)]
     yes: bool,
     #[command(flatten, next_help_heading = "Connection")]
@@ -31,7 +32,7 @@ pub(super) fn command() -> Command {
     Upgrade::augment_args(Command::new("upgrade"))
 }
 
-/// False if the user has declined.
+/// Runs `vela upgrade`. Returns false if the user declined.
 pub(super) fn run(outer: &ArgMatches, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     if outer.args_present() {
         return Err("it takes no settings; name the running broker with --admin-url".into());

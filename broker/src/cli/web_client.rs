@@ -1,4 +1,5 @@
-//! How a subcommand reaches the web port of a running broker. The flags are named as those of `vela-client`.
+//! The HTTP client with which subcommands call a running broker's web port. Its flags have the same
+//! names as those of `vela-client`.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -16,38 +17,39 @@ use ureq::http::{HeaderValue, Request, StatusCode, Uri, header};
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig};
 use vela_security::tls::pem;
 
-/// Longer than the broker waits for a core, so that its own explanation arrives first.
+/// Request timeout. Longer than the broker's own timeout for a core, so that the broker's error
+/// message arrives first.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The longest answer, which has room for the names of millions of topics.
+/// Maximum response size in bytes, large enough for the names of millions of topics.
 const ANSWER_BYTES: u64 = 1 << 30;
 
-/// Text as a segment of a path, or as a value in a query.
+/// Percent-encodes text for use as a path segment or a query value.
 pub(super) fn encoded(text: &str) -> impl Display {
     const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
     utf8_percent_encode(text, RESERVED)
 }
 
-// Not `Debug`: it holds secrets.
+// Does not derive `Debug`, because the struct holds secrets.
 #[derive(Args)]
 pub(super) struct WebClient {
     /// The broker's web port: http://HOST:PORT or https://HOST:PORT
     #[arg(long, alias = "url", value_name = "URL", value_parser = web_url)]
     #[arg(env = "PULSAR_WEB_URL", default_value = "http://127.0.0.1:8080")]
     admin_url: String,
-    /// A token: the text, or token:TEXT, file:///PATH, env:NAME
+    /// Authentication token: the token itself, or token:TEXT, file:///PATH or env:NAME
     #[arg(long, env = "PULSAR_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// Name and password instead of a token: the text, or file:///PATH, env:NAME
+    /// User name and password, instead of a token: the text itself, or file:///PATH or env:NAME
     #[arg(long = "basic-auth", alias = "basic", value_name = "NAME:PASSWORD")]
     basic: Option<String>,
-    /// Trust the certificates in this file instead of the public authorities
+    /// Trust the CA certificates in this file instead of the public CAs
     #[arg(long, value_name = "FILE", env = "PULSAR_TLS_TRUST_CERT_PATH")]
     tls_trust_cert_path: Option<String>,
-    /// A client certificate
+    /// PEM file with a client certificate
     #[arg(long, value_name = "FILE", requires = "tls_key_file")]
     tls_certificate_file: Option<String>,
-    /// The key of the client certificate
+    /// PEM file with the client certificate's private key
     #[arg(long, value_name = "FILE", requires = "tls_certificate_file")]
     tls_key_file: Option<String>,
 }
@@ -63,7 +65,8 @@ fn web_url(text: &str) -> Result<String, &'static str> {
 }
 
 impl WebClient {
-    /// The JSON of a successful response; `null` if the body is not JSON.
+    /// Sends a GET request and returns the JSON of a successful response, or `null` if the body is
+    /// not JSON.
     pub(super) fn get<'a>(
         &self,
         path: &str,
@@ -72,7 +75,8 @@ impl WebClient {
         self.get_if_allowed(path, query)?
     }
 
-    /// The same, where the inner error says that the broker has refused the credentials or the role.
+    /// Like [`Self::get`], but returns an inner error if the broker rejected the credentials or the
+    /// role.
     pub(super) fn get_if_allowed<'a>(
         &self,
         path: &str,
@@ -93,12 +97,12 @@ impl WebClient {
         }
     }
 
-    /// The same for a POST without a body.
+    /// Sends a POST request without a body, and returns the response's JSON.
     pub(super) fn post(&self, path: &str) -> Result<Value, String> {
         self.json("POST", path, "")
     }
 
-    /// The same for any method. The body is JSON, or empty.
+    /// Sends a request with a JSON or empty body, and returns the response's JSON.
     pub(super) fn json(&self, method: &str, path: &str, body: &str) -> Result<Value, String> {
         Ok(serde_json::from_slice(&self.send(method, path, body)?).unwrap_or_default())
     }
@@ -107,7 +111,8 @@ impl WebClient {
         &self.admin_url
     }
 
-    /// Makes this broker the target of a `vela-client copy`. Secrets stay out of the list of processes.
+    /// Adds the arguments that make this broker the target of a `vela-client copy`. Secrets are
+    /// passed in environment variables, so that they do not appear in the process list.
     pub(super) fn pass_as_target(&self, command: &mut std::process::Command) -> Result<(), String> {
         command.args(["--to-admin-url", &self.admin_url]);
         for (flag, variable, value) in [
@@ -131,7 +136,7 @@ impl WebClient {
     }
 
     fn agent(&self) -> Result<Agent, String> {
-        // Credentials go to the address that was named and to no other.
+        // Disable proxies and redirects, so that credentials are sent only to the given address.
         let config = Agent::config_builder()
             .proxy(None)
             .max_redirects(0)
@@ -142,13 +147,14 @@ impl WebClient {
         Ok(config.build().new_agent())
     }
 
-    /// The body of a successful response.
+    /// Sends a request and returns the body of a successful response.
     pub(super) fn send(&self, method: &str, path: &str, body: &str) -> Result<Vec<u8>, String> {
         let (status, body) = self.exchange(method, path, body)?;
         self.accepted(status, body)
     }
 
-    /// The JSON of a successful GET; `None` if the broker answers 404.
+    /// Sends a GET request and returns the response's JSON, or `None` if the broker responds with
+    /// 404.
     pub(super) fn find(&self, path: &str) -> Result<Option<Value>, String> {
         let (status, body) = self.exchange("GET", path, "")?;
         if status == StatusCode::NOT_FOUND {
@@ -192,7 +198,7 @@ impl WebClient {
         Ok((response.status(), body))
     }
 
-    /// The body if the status is a success, or else the broker's reason.
+    /// Returns the body if the status is a success, or else an error with the broker's reason.
     fn accepted(&self, status: StatusCode, body: Vec<u8>) -> Result<Vec<u8>, String> {
         if status.is_success() {
             return Ok(body);
@@ -258,7 +264,8 @@ impl WebClient {
     }
 }
 
-/// The text itself, or what `file:PATH` or `env:NAME` holds: those do not show in the list of processes.
+/// Resolves a secret given as the text itself, or as `file:PATH` or `env:NAME`, which keep the
+/// secret out of the process list.
 fn secret(value: &str) -> Result<String, String> {
     match value.split_once(':') {
         Some(("file", path)) => {
@@ -297,7 +304,7 @@ fn for_ureq(certificates: &[CertificateDer<'_>]) -> Vec<Certificate<'static>> {
 fn identity(chain_path: &str, key_path: &str) -> Result<ClientCert, String> {
     let chain = certificates(chain_path)?;
     let bytes = pem::read(key_path).map_err(unusable(key_path))?;
-    // Checked here because ureq panics over a key that does not fit its certificate.
+    // Check the key here, because ureq panics if a key does not match its certificate.
     let key = pem::private_key(&bytes).map_err(unusable(key_path))?;
     CertifiedKey::from_der(chain.clone(), key, &ring::default_provider())
         .map_err(|error| format!("cannot use {key_path} as the key of {chain_path}: {error}"))?;

@@ -1,4 +1,4 @@
-//! `vela why`: requests a running broker's diagnosis of why its clients wait, and prints it.
+//! `vela why`: asks a running broker why its clients are waiting, and prints the diagnosis.
 
 use super::web_client::{WebClient, encoded};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
@@ -7,31 +7,31 @@ use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 use vela_engine::name::TopicName;
 
-/// Ask a running broker, or the cluster that it is in, why producers, consumers or subscriptions wait
+/// Ask a running broker or cluster why producers, consumers or subscriptions are waiting
 #[derive(Args)]
 struct Why {
-    /// Only this tenant. For a role that administers a tenant, that tenant is the default
+    /// Show only this tenant. Defaults to the tenant that your role administers
     #[arg(long, value_name = "NAME", conflicts_with = "memory")]
     tenant: Option<String>,
-    /// Only this topic, or its partitions
+    /// Show only this topic, or its partitions
     #[arg(long, value_name = "NAME")]
     topic: Option<String>,
-    /// Only producers of this name
+    /// Show only producers with this name
     #[arg(long, value_name = "NAME", conflicts_with_all = ["consumer", "subscription"])]
     producer: Option<String>,
-    /// Only consumers of this name
+    /// Show only consumers with this name
     #[arg(long, value_name = "NAME")]
     consumer: Option<String>,
-    /// Only subscriptions of this name
+    /// Show only subscriptions with this name
     #[arg(long, value_name = "NAME")]
     subscription: Option<String>,
     /// Also show what this broker uses its memory for
     #[arg(long)]
     memory: bool,
-    /// Also show the largest topics, and what keeps their messages
+    /// Also show the largest topics, and why their messages are retained
     #[arg(long)]
     disk: bool,
-    /// Print the broker's answer as JSON
+    /// Print the broker's response as JSON
     #[arg(long)]
     json: bool,
     #[command(flatten, next_help_heading = "Connection")]
@@ -42,7 +42,7 @@ pub(super) fn command() -> Command {
     Why::augment_args(Command::new("why"))
 }
 
-/// Runs the subcommand. It succeeds if the broker gave a diagnosis, whatever that says.
+/// Runs `vela why`. Succeeds whenever the broker returns a diagnosis, regardless of its findings.
 #[must_use]
 pub fn run(matches: &ArgMatches) -> ExitCode {
     let why = Why::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
@@ -62,7 +62,7 @@ pub fn run(matches: &ArgMatches) -> ExitCode {
 }
 
 impl Why {
-    /// The tenant to ask about if the role may not see the whole broker.
+    /// Returns the tenant to query if the role is not allowed to diagnose the whole broker.
     fn administered_tenant(&self) -> Result<Option<String>, String> {
         let access = self
             .connection
@@ -93,7 +93,8 @@ impl Why {
     fn diagnosis(&self, query: &[(&str, &str)]) -> Result<Value, String> {
         let tenant = match &self.tenant {
             Some(tenant) => tenant.clone(),
-            // This route comes first, because it also answers while the metadata store does not.
+            // Try the broker-wide route first, because it works even when the metadata store is
+            // unavailable.
             None => match self
                 .connection
                 .get_if_allowed("/admin/v2/brokers/why", query.iter().copied())?
@@ -157,7 +158,8 @@ impl Why {
     }
 }
 
-/// The sentence of a finding. In a cluster its broker follows, unless the finding's subject names one.
+/// Formats a finding as a line. In a cluster, the broker's name is appended unless the finding's
+/// subject already names a broker.
 fn line(finding: &Value) -> Option<String> {
     let text = |name| finding.get(name).and_then(Value::as_str);
     let sentence = text("sentence")?;
@@ -167,7 +169,7 @@ fn line(finding: &Value) -> Option<String> {
     }))
 }
 
-/// A broker of a cluster, as in `a:8080 (shards: 22, leader)`.
+/// Formats one broker of a cluster, as in `a:8080 (shards: 22, leader)`.
 fn broker(broker: &Value) -> Option<String> {
     let (name, shards) = (broker.get("name")?.as_str()?, broker.get("shards")?);
     let states = ["leader", "leaving", "suspect"].into_iter();
@@ -176,7 +178,8 @@ fn broker(broker: &Value) -> Option<String> {
     Some(printable(&format!("{name} (shards: {shards}{states})")))
 }
 
-/// Where the journal of a broker with a `journalUrl` is. A finding says why it is in the bucket.
+/// Formats the current location of the journal of a broker with a `journalUrl`. If the journal is
+/// in the bucket, a separate finding gives the reason.
 fn journal(journal: &Value) -> Option<String> {
     let (broker, url) = (
         journal.get("broker")?.as_str()?,
@@ -205,8 +208,8 @@ fn journal(journal: &Value) -> Option<String> {
     )))
 }
 
-/// Replaces control characters, and those that change the direction of text or end a line, so that a server's text cannot control the
-/// terminal.
+/// Replaces control characters, bidirectional overrides and line separators with spaces, so that
+/// text from a server cannot control the terminal.
 pub(super) fn printable(text: &str) -> String {
     let changes_layout = |it| matches!(it, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     text.replace(|it: char| it.is_control() || changes_layout(it), " ")

@@ -1,4 +1,4 @@
-//! Stores what `vela allow-settings` has allowed.
+//! Stores the weaker settings that the operator has confirmed with `vela allow-settings`.
 
 use std::error::Error;
 use std::path::Path;
@@ -12,7 +12,8 @@ use super::migrate::of_command;
 use super::repair::wall_ms;
 use super::reshard::{inspect_directory, inspect_metadata, open_directory, open_metadata};
 
-/// Changes the record of the cluster or the data directory that a broker with these settings would use.
+/// Adds the allowance to the settings record of the cluster or data directory that a broker with
+/// these settings would use.
 pub(crate) fn allow_settings(
     settings: &Settings,
     allowance: &Allowance,
@@ -35,7 +36,7 @@ pub(crate) fn allow_settings(
     Ok(())
 }
 
-/// The read-only checks of [`allow_settings`].
+/// Performs the checks of [`allow_settings`] without writing anything.
 pub(crate) fn check_allowance(
     settings: &Settings,
     allowance: &Allowance,

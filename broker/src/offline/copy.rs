@@ -1,4 +1,5 @@
-//! `vela restore` to another layout: a cluster's point into a data directory, or any point into a new cluster.
+//! `vela restore` into a different deployment: a cluster's restore point into a data directory, or
+//! any restore point into a new cluster.
 
 use std::error::Error;
 use std::path::Path;
@@ -18,10 +19,12 @@ use vela_runtime::Volume;
 use super::migrate::{copied_keys, find_cluster, of_command, open_cluster};
 use super::reshard::copy_options;
 
-/// Makes the data directory from a point at `storageUrl`, or continues doing so. Returns lines for the operator.
+/// Creates the data directory from a restore point at `storageUrl`, or resumes an interrupted copy.
+/// Returns report lines for the operator.
 ///
 /// # Errors
-/// If the directory has data, the point is not whole, or something cannot be read or written.
+/// Fails if the directory already has data, the restore point is incomplete, or a read or write
+/// fails.
 pub fn copy_to_directory(
     settings: &Settings,
     at: Option<&At>,
@@ -36,7 +39,8 @@ pub fn copy_to_directory(
     Ok(report(&source, &settings.data_dir, shards, &copied, start))
 }
 
-/// Fills the data directory with the metadata of a point, and with the wanted topics.
+/// Fills the data directory with a restore point's metadata and the topics that `is_wanted`
+/// selects.
 pub(super) fn fill(
     settings: &Settings,
     filling: Filling,
@@ -72,11 +76,13 @@ pub(super) fn fill(
     Ok(copied)
 }
 
-/// Makes a cluster at the prefix `to` from a point at `storageUrl`, or continues doing so. `metadataStoreUrl`,
-/// `journalUrl` and `shards` are those of the new cluster. Returns lines for the operator.
+/// Creates a cluster at the prefix `to` from a restore point at `storageUrl`, or resumes an
+/// interrupted copy. `metadataStoreUrl`, `journalUrl` and `shards` refer to the new cluster.
+/// Returns report lines for the operator.
 ///
 /// # Errors
-/// If the new cluster's stores are in use, the point is not whole, or something cannot be read or written.
+/// Fails if the new cluster's stores are in use, the restore point is incomplete, or a read or
+/// write fails.
 pub fn copy_to_cluster(
     settings: &Settings,
     at: Option<&At>,
@@ -104,7 +110,7 @@ pub fn copy_to_cluster(
     Ok(report(&source, to, shards, &copied, &start))
 }
 
-/// What [`copy_to_cluster`] would do, or without `to`, [`copy_to_directory`].
+/// Describes what [`copy_to_cluster`] would do, or [`copy_to_directory`] if `to` is `None`.
 pub(crate) fn plan_copy(
     settings: &Settings,
     at: Option<&At>,
@@ -147,7 +153,7 @@ fn directory_shards(settings: &Settings) -> Result<u32, Box<dyn Error>> {
     })
 }
 
-/// The settings of the new cluster at the prefix `to`.
+/// Returns the settings of the new cluster at the prefix `to`.
 fn new_cluster(settings: &Settings, to: &str) -> Result<Settings, Box<dyn Error>> {
     let new = Settings {
         storage_url: Some(to.into()),

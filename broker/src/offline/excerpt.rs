@@ -1,4 +1,5 @@
-//! Some topics of a restore point, in a data directory of their own, and a private broker that serves them.
+//! Extracts selected topics of a restore point into a separate data directory, and serves them from
+//! a private in-process broker, for `vela undelete`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -18,7 +19,8 @@ use vela_security::authentication::bootstrap;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// Only this process can sign in, nothing leaves, and nothing expires.
+/// The private broker's settings: only this process can authenticate, nothing is replicated, and no
+/// message expires.
 const PRIVATE: [(&str, &str); 18] = [
     ("bindAddress", "127.0.0.1"),
     ("brokerServicePort", "0"),
@@ -39,27 +41,28 @@ const PRIVATE: [(&str, &str); 18] = [
     ("subscriptionExpiryCheckIntervalInMinutes", "365d"),
     ("allowAutoTopicCreation", "false"),
 ];
-/// The operator's settings that it takes.
+/// The settings that the private broker inherits from the operator's configuration.
 const INHERITED: [&str; 4] = ["clusterName", "maxMessageSize", "memoryLimit", "ioUring"];
 
-/// Some topics of one restore point.
+/// The topics selected from one restore point.
 #[derive(Default)]
 pub(crate) struct Selection {
-    /// The time of the point.
+    /// The restore point's time, in milliseconds since the Unix epoch.
     pub(crate) wall_ms: u64,
-    /// The full names of partitions, and of topics that have none.
+    /// The full names of the selected partitions and non-partitioned topics.
     pub(crate) partitions: BTreeSet<String>,
-    /// The keys of those topics, and of their namespace and tenant.
+    /// The metadata keys of the selected topics, and of their namespace and tenant.
     pub(crate) metadata: BTreeMap<String, Bytes>,
 }
 
-/// The restore point of this time.
+/// Opens the restore point with this timestamp.
 pub(crate) fn open_point(settings: &Settings, wall_ms: u64) -> Outcome<Source> {
     let text = wall_ms.to_string();
     Source::open(settings, Some(&At { text, wall_ms }), &[])
 }
 
-/// The data directory.
+/// A temporary data directory with selected topics from a restore point, represented by its broker
+/// settings.
 pub(crate) struct Excerpt(Effective);
 
 impl Excerpt {
@@ -77,7 +80,8 @@ impl Excerpt {
         Ok(Self(effective))
     }
 
-    /// Fills it from the bucket of `operator`.
+    /// Fills the data directory with the selected topics, from the bucket in the `operator`
+    /// settings.
     pub(crate) fn fetch(
         &self,
         operator: &Settings,
@@ -88,7 +92,8 @@ impl Excerpt {
         let filling = Filling::lock(Path::new(&settings.data_dir))?;
         let mut source = open_point(operator, selection.wall_ms)?;
         let cluster = Table::Cluster.key(&settings.cluster_name);
-        // Not the intents, which would go on deleting, and not the settings.
+        // Keep only the system keys. In particular, drop the settings and any unfinished operations
+        // (intents), which would resume the deletion.
         let system = [
             Table::Tenant.key("pulsar"),
             Table::Namespace.key("pulsar/system"),
@@ -105,7 +110,8 @@ impl Excerpt {
             .into());
         }
         source.metadata.extend(selection.metadata);
-        // The coordinators end the transactions that were open.
+        // Also copy the transaction coordinators' topics, so that they finish the transactions that
+        // were open.
         let is_kept = |stored: &str| {
             selection.partitions.contains(topic_of_stored(stored))
                 || stored.starts_with(COORDINATOR_TOPIC)
@@ -114,10 +120,11 @@ impl Excerpt {
         Ok(())
     }
 
-    /// Starts the broker in this process.
+    /// Starts a private broker on the data directory, in this process.
     pub(crate) fn serve(mut self) -> Outcome<PrivateBroker> {
         let auth = std::path::absolute(&self.0.settings.data_dir)?.join(AUTH_FOLDER);
-        // Without the folder, a directory that has data would stay open.
+        // Create the `auth` folder: without it, bootstrap would leave authentication disabled for a
+        // directory that has data.
         std::fs::create_dir_all(&auth)?;
         crate::logging::set_level(self.0.settings.log_level);
         bootstrap::apply(&mut self.0)?;
@@ -152,7 +159,8 @@ pub(crate) struct PrivateBroker {
 }
 
 impl PrivateBroker {
-    /// It takes the signals of the process.
+    /// Returns whether the private broker has stopped, which happens when the process receives a
+    /// termination signal.
     pub(crate) fn has_stopped(&self) -> bool {
         self.thread.is_finished()
     }

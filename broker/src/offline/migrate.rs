@@ -24,10 +24,11 @@ use super::reshard::{
 
 const NO_CLUSTER: &str = "name the new cluster with --storage-url and --metadata-store-url";
 
-/// Migrates `settings.data_dir`, or continues doing so, and says what was done.
+/// Migrates `settings.data_dir` into the cluster, or resumes an interrupted migration. Returns a
+/// summary.
 ///
 /// # Errors
-/// If the settings name no cluster or one that is in use, or something cannot be read or written.
+/// Fails if the settings name no cluster or a cluster that is in use, or if a read or write fails.
 pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     if !settings.is_cluster() {
         return Err(NO_CLUSTER.into());
@@ -70,7 +71,7 @@ pub fn migrate(settings: &Settings) -> Result<String, Box<dyn Error>> {
     ))
 }
 
-/// What [`migrate`] would do.
+/// Describes what [`migrate`] would do, for a dry run.
 pub(crate) fn plan_migration(settings: &Settings) -> Result<String, Box<dyn Error>> {
     if !settings.is_cluster() {
         return Err(NO_CLUSTER.into());
@@ -100,13 +101,14 @@ pub(crate) fn plan_migration(settings: &Settings) -> Result<String, Box<dyn Erro
 
 fn with_own_bucket(settings: &Settings, data: &DataDir) -> Settings {
     Settings {
-        // A damaged binding matters only if files are offloaded, and is reported then.
+        // Ignore a damaged record of the directory's bucket (binding). It matters only if files are
+        // offloaded, and is reported in that case.
         storage_url: data.binding().ok().map(|it| it.url),
         ..settings.clone()
     }
 }
 
-/// The metadata that the cluster gets for the `stored` keys of the directory.
+/// Converts the directory's `stored` keys to the new cluster's metadata.
 fn migrated_keys(
     data: &DataDir,
     stored: impl IntoIterator<Item = (String, Versioned)>,
@@ -120,8 +122,9 @@ fn migrated_keys(
     copied_keys(keys.into_iter(), true)
 }
 
-/// A schema that has not changed since `vela upgrade` has all versions in its record, which may be
-/// too large for a cluster.
+/// Splits schema records into one key per version. A schema that has not changed since
+/// `vela upgrade` still has all versions in one record, which may be too large for a cluster's
+/// metadata store.
 fn split_schemas(
     keys: impl Iterator<Item = (String, Bytes)>,
     format: Format,
@@ -130,7 +133,8 @@ fn split_schemas(
     for (key, mut value) in keys {
         let record =
             SchemaId::from_key(&key).and_then(|id| SchemaRecord::read(id, value.clone()).ok());
-        // No record of the new cluster has the version 1, so that series is free.
+        // No record in the new cluster has key version 1, so version keys derived from 1 cannot
+        // collide.
         let change = record.map(|it| it.change(it.versions(), 1, format));
         if let Some(change) = change.filter(|it| !it.copies.is_empty()) {
             all.extend(change.copies);
@@ -141,7 +145,8 @@ fn split_schemas(
     all
 }
 
-/// The settings of a cluster for a command, to which no client connects.
+/// Adapts cluster settings for an offline command, which needs no real advertised address because
+/// no client connects.
 pub(super) fn of_command(settings: &Settings) -> Settings {
     Settings {
         advertised_address: Some("localhost".into()),
@@ -149,7 +154,8 @@ pub(super) fn of_command(settings: &Settings) -> Settings {
     }
 }
 
-/// The metadata of a copy, in the order of its keys: without what is true only of the source.
+/// Returns the metadata for a copy, sorted by key and without the keys that are valid only for the
+/// source.
 pub(super) fn copied_keys(
     keys: impl Iterator<Item = (String, Bytes)>,
     is_cluster: bool,
@@ -162,7 +168,8 @@ pub(super) fn copied_keys(
     keys
 }
 
-/// The cluster that is to get this metadata. A new one has `usual_shards`, unless the settings name a number.
+/// Opens the target cluster for this metadata. A new cluster gets `usual_shards` shards, unless the
+/// settings specify a number.
 pub(super) fn open_cluster(
     settings: &Settings,
     format: Format,
@@ -174,7 +181,8 @@ pub(super) fn open_cluster(
     })
 }
 
-/// The checks of [`open_cluster`] before and after `open`, which a dry run replaces.
+/// Performs the checks of [`open_cluster`] before and after calling `open`. A dry run passes a
+/// read-only `open`.
 pub(super) fn find_cluster(
     settings: &Settings,
     usual_shards: Option<u32>,
@@ -182,7 +190,8 @@ pub(super) fn find_cluster(
     open: impl FnOnce(&Settings) -> Result<ClusterRecord, Box<dyn Error>>,
 ) -> Result<ClusterRecord, Box<dyn Error>> {
     check_metadata(metadata)?;
-    // Tenants and policies name their cluster, and would not apply under another name.
+    // Require the same cluster name: tenants and policies refer to their cluster by name, and would
+    // not apply under another name.
     let names = metadata
         .iter()
         .filter_map(|(key, _)| Table::Cluster.name(key));

@@ -1,4 +1,4 @@
-//! Work on stored data outside a running broker: checking, repairing, resharding, migrating and copying it.
+//! Offline operations on stored data: checking, repairing, resharding, migrating and copying.
 
 mod allow_settings;
 mod copy;

@@ -1,4 +1,5 @@
-//! `vela check` and `vela repair`: all shards of a data directory, its file `format` and its metadata store.
+//! `vela check` and `vela repair` for a data directory: all its shards, its `format` file and its
+//! metadata store.
 
 mod metadata;
 mod scalable;
@@ -22,34 +23,37 @@ use vela_log_io::lock::DataDir;
 use vela_log_io::repair::{self, Checked, Context, Lost, Report};
 use vela_log_io::reshard::staging;
 
-/// The folder of the data directory in which each repair keeps what it has replaced.
+/// The folder in the data directory where each repair keeps the files that it replaced.
 const ASIDE: &str = "damaged";
 
-/// Receives a description of the work, the bytes done and the total bytes.
+/// A progress callback, which receives a description of the work, the bytes done and the total
+/// bytes.
 pub type Progress<'a> = &'a dyn Fn(&str, u64, u64);
 
-/// A data directory that was read in full. It stays locked until this is dropped.
+/// The result of fully checking a data directory. The directory stays locked until this value is
+/// dropped.
 #[derive(Debug)]
 pub struct Examined {
     data: DataDir,
-    /// What is wrong with the file `format`.
+    /// A description of the damage to the `format` file, if any.
     format: Option<String>,
     metadata: Metadata,
-    /// The shards that need a repair. Of the others only the counts are kept.
+    /// The shards that need repair. For undamaged shards, only the counts are kept.
     damaged: Vec<(u32, Checked)>,
     notes: Vec<String>,
     is_bucket_lost: bool,
     topics: usize,
     entries: u64,
-    /// The limit of memory, bytes.
+    /// The memory limit, in bytes.
     memory: u64,
 }
 
-/// Reads everything in the data directory of a stopped broker. `to_repair`: the caller may continue with
-/// [`Examined::repair`].
+/// Reads and checks everything in a stopped broker's data directory. Set `to_repair` if the caller
+/// may continue with [`Examined::repair`].
 ///
 /// # Errors
-/// If there is no such directory, a broker uses it, or a file cannot be read for another reason than damage.
+/// Fails if the directory does not exist, is in use by a broker, or has a file that is unreadable
+/// for a reason other than damage.
 pub fn examine(
     settings: &Settings,
     to_repair: bool,
@@ -58,7 +62,8 @@ pub fn examine(
     examine_with(settings, to_repair, false, progress)
 }
 
-/// [`examine`]. With `is_bucket_lost`, offloaded files whose bucket cannot be reached count as missing.
+/// Like [`examine`]. With `is_bucket_lost`, offloaded files whose bucket is unreachable count as
+/// missing.
 pub(crate) fn examine_with(
     settings: &Settings,
     to_repair: bool,
@@ -120,7 +125,8 @@ pub(crate) fn examine_with(
             examined.damaged.push((shard, checked));
         }
     }
-    // Only a later shard may have shown that the store is older than the logs.
+    // A later shard may have revealed that the metadata store is older than the logs, so read the
+    // earlier shards again for their keys.
     if examined.metadata.is_incomplete() {
         for shard in without_keys {
             examined.metadata.learn_keys(&check(shard)?)?;
@@ -129,12 +135,13 @@ pub(crate) fn examine_with(
     Ok(examined)
 }
 
-/// Has a command give freed memory back as a broker with these settings does.
+/// Tunes the allocator, so that a command returns freed memory to the system as a broker with these
+/// settings would.
 pub(crate) fn fit_allocator(settings: &Settings) {
     vela_runtime::tune_allocator(vela_backup_io::command_memory(settings));
 }
 
-/// What becomes of the compacted views that a loss has cut off from their topics, a sentence each.
+/// Returns one report sentence for each compacted view that data loss has detached from its topic.
 pub(crate) fn orphaned_views<'a>(topics: impl Iterator<Item = Cow<'a, TopicState>>) -> Vec<String> {
     let concerned = Vec::from_iter(topics.map(Cow::into_owned).filter_map(|mut topic| {
         topic.cursors.retain(|_, it| it.name == COMPACTION_CURSOR);
@@ -171,12 +178,13 @@ fn with_context<T>(
 }
 
 impl Examined {
-    /// Whether there is nothing to repair.
+    /// Returns true if there is nothing to repair.
     pub fn is_sound(&self) -> bool {
         self.format.is_none() && self.metadata.is_sound() && self.damaged.is_empty()
     }
 
-    /// What was found and what a repair does about it, a line each.
+    /// Returns report lines that describe the damage found and the changes that a repair would
+    /// make.
     pub fn report(&self) -> Vec<String> {
         let mut lines: Vec<_> = self
             .notes
@@ -209,10 +217,11 @@ impl Examined {
         lines
     }
 
-    /// Does what [`Self::report`] says. Returns the folder with the report and the files that were replaced.
+    /// Makes the changes listed by [`Self::report`]. Returns the folder that holds the report and
+    /// the replaced files.
     ///
     /// # Errors
-    /// Errors of the file system. They lose no further data, and the repair can be run again.
+    /// Fails on file system errors. These lose no further data, and the repair can be run again.
     pub fn repair(self, progress: Progress<'_>) -> Result<PathBuf, Box<dyn Error>> {
         let (path, shards) = (self.data.path(), self.data.shards());
         let aside = new_folder(path, &self.report())
@@ -222,7 +231,8 @@ impl Examined {
             keep(&path.join("format"), &aside)?;
         }
         self.data.store_format()?;
-        // First, so that no log is ever of an epoch that the store has not assigned.
+        // Repair the metadata store first, so that no log ever has an epoch that the store has not
+        // assigned.
         let epoch = self.metadata.repair(shards, &aside)?;
         for (shard, checked) in self.damaged {
             let aside = shard_dir(&aside, shard);
@@ -234,7 +244,7 @@ impl Examined {
     }
 }
 
-/// The report of a shard, a line for each finding.
+/// Formats a shard's report, with one line per finding.
 pub(crate) fn lines(shard: u32, report: &Report) -> Vec<String> {
     let damage = report.damage.iter().map(|what| format!("damaged: {what}"));
     let changes = (report.changes.iter()).map(|what| format!("change: shard {shard}: {what}"));
@@ -244,7 +254,7 @@ pub(crate) fn lines(shard: u32, report: &Report) -> Vec<String> {
         .collect()
 }
 
-/// The number of lost entries, for the last line of a report.
+/// Formats the number of lost entries, for the last line of a report.
 pub(crate) fn lost_entries<'a>(mut reports: impl Iterator<Item = &'a Report> + Clone) -> String {
     let known: u64 = reports.clone().map(Report::lost_entries).sum();
     match (known, reports.any(|it| it.may_lose_more)) {
@@ -273,7 +283,7 @@ fn describe(lost: &Lost) -> String {
     }
 }
 
-/// Makes the folder of this repair, `damaged/N`, with the report in it.
+/// Creates this repair's folder, `damaged/N`, and writes the report into it.
 fn new_folder(data: &Path, report: &[String]) -> io::Result<PathBuf> {
     let all = data.join(ASIDE);
     let mut folders = (1..u32::MAX).map(|number| all.join(number.to_string()));

@@ -1,4 +1,5 @@
-//! `vela reshard`: the settings and the engine's placement of topics, applied to [`vela_log_io::reshard`].
+//! `vela reshard`: runs [`vela_log_io::reshard`] with the broker's settings and the engine's
+//! mapping of topics to shards.
 
 use std::cell::Cell;
 use std::error::Error;
@@ -14,13 +15,13 @@ use vela_log_io::meta::{self, Contents, RedbMeta};
 use vela_log_io::reshard::{Plan, Summary, staging};
 use vela_runtime::{check_epoch, segment_bytes, shard_config, wal_options};
 
-/// The time between two log lines about progress.
+/// The interval between progress log lines.
 const REPORT: Duration = Duration::from_secs(5);
 
-/// Gives the data directory `settings.shards` shards, and says in one line what was done.
+/// Reshards the data directory to `settings.shards` shards. Returns a one-line summary.
 ///
 /// # Errors
-/// If there is no such directory, a broker uses it, or it cannot be read or written.
+/// Fails if the directory does not exist, is in use by a broker, or cannot be read or written.
 pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
     let (path, shards) = (Path::new(&settings.data_dir), wanted_shards(settings)?);
     let data = open_directory(path, shards)?;
@@ -41,7 +42,7 @@ pub fn reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
     ))
 }
 
-/// What [`reshard`] would do.
+/// Describes what [`reshard`] would do, for a dry run.
 pub(crate) fn plan_reshard(settings: &Settings) -> Result<String, Box<dyn Error>> {
     let (dir, shards) = (&settings.data_dir, wanted_shards(settings)?);
     let data = inspect_directory(Path::new(dir))?;
@@ -70,7 +71,7 @@ fn wanted_shards(settings: &Settings) -> Result<u32, &'static str> {
     }
 }
 
-/// [`open_directory`] for a dry run: nothing is written.
+/// Like [`open_directory`], but writes nothing, for a dry run.
 pub(crate) fn inspect_directory(path: &Path) -> Result<DataDir, Box<dyn Error>> {
     check_owner(path)?;
     if staging::is_committed(path) {
@@ -86,7 +87,8 @@ pub(crate) fn inspect_directory(path: &Path) -> Result<DataDir, Box<dyn Error>> 
     }
 }
 
-/// [`open_metadata`] for a dry run. Opening the store would write to its files.
+/// Reads the metadata store for a dry run. [`open_metadata`] cannot be used, because opening the
+/// store writes to its files.
 pub(super) fn inspect_metadata(data: &DataDir) -> Result<Contents, Box<dyn Error>> {
     let file = data.path().join("meta.redb");
     let Some(contents) = meta::inspect(&file)?.contents.filter(|_| file.exists()) else {
@@ -99,9 +101,9 @@ pub(super) fn inspect_metadata(data: &DataDir) -> Result<Contents, Box<dyn Error
     }
 }
 
-/// Opens and locks a directory that exists.
+/// Opens and locks an existing data directory.
 pub(super) fn open_directory(path: &Path, shards: u32) -> Result<DataDir, Box<dyn Error>> {
-    // Opening would make a new one.
+    // Check first, because opening a missing directory would create it.
     if !DataDir::exists(path) {
         return Err(DataDirError::NoData { dir: path.into() }.into());
     }
@@ -126,7 +128,7 @@ pub(super) fn log_progress() -> impl Fn(&str, u64, u64) {
     }
 }
 
-/// The options for so many new logs in a directory.
+/// Returns the file options for writing `shards` new logs in a directory.
 pub(super) fn copy_options(
     settings: &Settings,
     path: &Path,
@@ -143,9 +145,11 @@ pub(super) fn copy_options(
     })
 }
 
-/// Refuses any other user than the broker's, who has to own the files that a command writes.
+/// Fails unless the command runs as the broker's user, who must own the files that the command
+/// writes.
 pub(crate) fn check_owner(data: &Path) -> Result<(), String> {
-    // The directory itself may be a volume of another user.
+    // Check the owner of a file inside, because the directory itself may be a volume owned by
+    // another user.
     let mut files = ["lane-0", "meta.redb", "format"].iter();
     match files
         .find_map(|name| data.join(name).metadata().ok())

@@ -1,4 +1,5 @@
-//! Hostile peers: what they can make the broker hold, write or do is bounded, and other clients are not affected.
+//! Tests with hostile clients: the memory, writes and work that they can cause are bounded, and
+//! other clients are not affected.
 
 #[path = "../../../tests/fuzz/src/lib.rs"]
 mod fuzz;
@@ -23,7 +24,7 @@ fn unlimited() -> World {
     })
 }
 
-/// An entry may claim `i32::MAX` messages; three of them are more than 32 bits count.
+/// An entry may claim to hold `i32::MAX` messages. Three such entries overflow a 32-bit counter.
 #[test]
 fn batches_that_claim_too_much_are_counted() {
     let mut world = unlimited();
@@ -49,7 +50,8 @@ fn batches_that_claim_too_much_are_counted() {
     assert_eq!(stats.unacked_messages, Some(0));
 }
 
-/// Names are kept for long and repeated in answers.
+/// Names must be bounded, because the broker keeps them for a long time and repeats them in
+/// responses.
 #[test]
 fn long_names_are_refused() {
     let mut world = world();
@@ -77,8 +79,8 @@ fn long_names_are_refused() {
     client.subscribe(&mut world, TOPIC, &"n".repeat(4096), true, 3);
 }
 
-/// Commands that wait for a consumer to open are bounded by message ids, not by frames: one ACK may have hundreds of
-/// thousands.
+/// Commands queued while a consumer is being opened are limited by their number of message ids
+/// rather than frames, because one ACK may contain hundreds of thousands of ids.
 #[test]
 fn acks_behind_an_opening_are_bounded() {
     let mut world = world();
@@ -103,8 +105,8 @@ fn acks_behind_an_opening_are_bounded() {
     assert!(world.is_open(holder.peer));
 }
 
-/// Closing cancels a producer that is opening. Its SENDs must count as answered, or the connection would eventually
-/// stall.
+/// Closing cancels a producer that is still being opened. Its queued SENDs must count as completed,
+/// or the connection would eventually stall.
 #[test]
 fn sends_behind_an_opening_that_is_taken_back_are_answered() {
     let mut world = world();
@@ -133,7 +135,7 @@ fn sends_behind_an_opening_that_is_taken_back_are_answered() {
     late.receipt(&mut world);
 }
 
-/// A list of topics is long and its request short, so one is served at a time.
+/// A topic list is large while its request is small, so the broker serves one list at a time.
 #[test]
 fn lists_of_topics_are_answered_one_by_one() {
     let mut world = world();
@@ -174,7 +176,7 @@ fn lists_of_topics_are_answered_one_by_one() {
     }
 }
 
-/// The consumers of one connection share what its peer may leave unread.
+/// All consumers on one connection share a single limit on output that the client has not read.
 #[test]
 fn many_consumers_of_a_peer_that_does_not_read_share_its_window() {
     let mut world = world();
@@ -203,7 +205,7 @@ fn many_consumers_of_a_peer_that_does_not_read_share_its_window() {
     assert_eq!(client.messages(&mut world).len(), 400 * readers as usize);
 }
 
-/// What an entry claims to hold must not decide how much an ack set may take.
+/// An entry's claimed message count must not determine how much memory an ack set may use.
 #[test]
 fn wide_ack_sets_are_refused() {
     let mut world = unlimited();
@@ -226,7 +228,8 @@ fn wide_ack_sets_are_refused() {
     client.success(&mut world, 52);
 }
 
-/// Ids with wide sets are spread over records that the log takes, so that what is answered is there after a crash.
+/// Acknowledgments with large ack sets are split across log records of acceptable size, so that
+/// every confirmed acknowledgment survives a crash.
 #[test]
 fn many_wide_ack_sets_survive_a_restart() {
     let mut world = unlimited();
@@ -247,7 +250,7 @@ fn many_wide_ack_sets_survive_a_restart() {
     });
     let ids: Vec<_> = ids.collect();
     assert_eq!(ids.len() as u64, count);
-    // Small enough for one frame, 8 MiB as words.
+    // The ack sets fit in one frame, but take 8 MiB as 64-bit words.
     client.ack(&mut world, 1, ids, false);
     world.crash(|_, _| vela_log::memory::Kept::Nothing);
     world.restart();
@@ -259,7 +262,7 @@ fn many_wide_ack_sets_survive_a_restart() {
     assert!(got.iter().all(|message| message.ack_set == vec![1; 1024]));
 }
 
-/// While a disk does nothing, what waits for it is bounded in number too.
+/// While the disk is stalled, the number of responses waiting for it is bounded too.
 #[test]
 fn answers_that_wait_for_the_disk_are_bounded() {
     let mut world = world();
@@ -289,7 +292,8 @@ fn answers_that_wait_for_the_disk_are_bounded() {
     assert!(world.wants_frames(client.peer));
 }
 
-/// A batch states its own number of messages: a cursor within one of `i32::MAX` would need a set of 256 MiB.
+/// A batch declares its own message count. A cursor inside a batch of `i32::MAX` messages would
+/// need a 256 MiB ack set.
 #[test]
 fn a_cursor_does_not_go_into_a_batch_that_claims_too_much() {
     let mut world = world();
@@ -342,7 +346,7 @@ fn the_fuzz_corpus_passes() {
     for (name, run) in targets {
         for file in corpus.join(name).read_dir().unwrap() {
             let path = file.unwrap().path();
-            // Shown if the input fails.
+            // Print the file name, which the test harness shows if this input fails.
             println!("{}", path.display());
             run(&std::fs::read(path).unwrap());
         }

@@ -1,4 +1,4 @@
-//! The broker from outside: as a process, under hostile peers, and with the Rust client.
+//! Integration tests of the broker: as a process, with hostile clients, and with the Rust client.
 
 #![allow(
     unreachable_pub,

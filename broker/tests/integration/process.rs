@@ -1,4 +1,5 @@
-//! The `vela` process as a person meets it: it starts, says so, refuses with a reason, and ends when asked.
+//! Tests of the `vela` process as an operator sees it: startup, the ready line, startup errors and
+//! shutdown.
 
 mod settings;
 
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// The time limit for anything that must happen, however slow the machine is.
+/// Timeout for anything that must eventually happen, generous enough for a slow machine.
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn vela() -> Command {
@@ -51,7 +52,7 @@ impl Running {
         running
     }
 
-    /// Host and port of a URL in the ready line.
+    /// Returns the host and port of the URL with `scheme` in the broker's ready line.
     fn address(&self, scheme: &str) -> &str {
         let url = self
             .ready
@@ -73,7 +74,7 @@ impl Running {
         text
     }
 
-    /// Waits for the end, which must come soon.
+    /// Waits for the process to exit, which must happen within the time limit.
     fn end(&mut self) -> std::process::ExitStatus {
         let start = Instant::now();
         loop {
@@ -88,13 +89,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Ended already, as a rule.
+        // Ignore errors: usually the process has already exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// The error output of a broker that must refuse to start.
+/// Runs a broker that must refuse to start, and returns its error output.
 fn refused(command: &mut Command) -> String {
     let child = command
         .stdout(Stdio::piped())
@@ -137,7 +138,8 @@ fn ignores_hang_up(process: &str) -> bool {
 #[test]
 fn starts_serves_and_ends_when_asked() {
     let dir = tempfile::tempdir().unwrap();
-    // The broker inherits ignored signals (the tests may run under nohup); the next test is about that.
+    // Skip SIGHUP if it is ignored, as under nohup, because the broker inherits ignored signals.
+    // The next test covers that case.
     let hup = !ignores_hang_up("self");
     let signals = [Signal::TERM, Signal::INT, Signal::HUP];
     for signal in signals.into_iter().filter(|&s| hup || s != Signal::HUP) {
@@ -145,17 +147,17 @@ fn starts_serves_and_ends_when_asked() {
         let web = running.address("http://").to_owned();
         assert!(get(&web, "/admin/v2/brokers/health").ends_with("\r\nok"));
         assert!(get(&web, "/admin/v2/brokers/ready").starts_with("HTTP/1.1 200"));
-        // A client that stays must not hold the end up.
+        // A client that stays connected must not delay the shutdown.
         let _client = TcpStream::connect(running.address("pulsar://")).unwrap();
         running.signal(signal);
-        // Not 0 if a core's end took its ten seconds.
+        // The exit code would be nonzero if a core had hit its ten-second shutdown timeout.
         assert_eq!(running.end().code(), Some(0), "{}", running.errors());
         let errors = running.errors();
         assert!(errors.contains("stopped"), "{errors}");
     }
 }
 
-/// `nohup vela` must not end with the terminal.
+/// `nohup vela` must keep running when the terminal closes.
 #[test]
 fn a_hang_up_that_is_ignored_at_the_start_stays_ignored() {
     let dir = tempfile::tempdir().unwrap();
@@ -181,7 +183,8 @@ fn a_killed_broker_leaves_nothing_that_stops_the_next() {
     }
 }
 
-/// Each start begins a segment. Segments that earlier runs no longer need are removed.
+/// Each startup begins a new segment file. Segments from earlier runs that are no longer needed
+/// must be removed.
 #[test]
 fn starts_leave_no_segments_behind() {
     let dir = tempfile::tempdir().unwrap();
@@ -270,7 +273,7 @@ fn a_log_newer_than_its_metadata_is_refused() {
     }
 }
 
-/// Starts and ends a broker in the directory.
+/// Starts and stops a broker in `dir`, so that the directory contains broker data.
 fn used(dir: &Path) {
     let mut running = Running::start(&mut broker(dir));
     running.signal(Signal::TERM);
@@ -299,7 +302,7 @@ fn a_log_that_is_gone_is_refused() {
     used(dir.path());
 }
 
-/// The log is where the broker has written, so it says which file.
+/// If one of the broker's files is not a regular file, the error must name that file.
 #[test]
 fn a_file_that_is_none_is_named() {
     for file in [
@@ -314,17 +317,18 @@ fn a_file_that_is_none_is_named() {
         let dir = tempfile::tempdir().unwrap();
         used(dir.path());
         let path = dir.path().join(file);
-        // Most are there.
+        // Remove the real file first. Most of these files exist.
         let _ = std::fs::remove_file(&path);
         for found in ["a directory", "a FIFO", "a device"] {
             match found {
                 "a directory" => std::fs::create_dir(&path).unwrap(),
                 // Opening a FIFO blocks until its other end is opened.
                 "a FIFO" => mknodat(CWD, &path, FileType::Fifo, Mode::RWXU, 0).unwrap(),
-                // Never ends when it is read.
+                // Reading /dev/zero never reaches the end of the file.
                 _ => std::os::unix::fs::symlink("/dev/zero", &path).unwrap(),
             }
-            // A spare is no loss: anything that can be removed at once is.
+            // A spare segment holds no data, so the broker simply removes anything in its place
+            // that is not a directory.
             let spare = file.ends_with(".spare");
             if spare && found != "a directory" {
                 used(dir.path());
@@ -342,7 +346,8 @@ fn a_file_that_is_none_is_named() {
     }
 }
 
-/// Without descriptors the log could open no further segment, and would stop for good.
+/// Connections must not use up all file descriptors, or the log could not open another segment and
+/// would stop permanently.
 #[test]
 fn connections_leave_descriptors_to_the_log() {
     let dir = tempfile::tempdir().unwrap();
@@ -360,7 +365,7 @@ fn connections_leave_descriptors_to_the_log() {
     };
     let mut peers: Vec<TcpStream> = (0..100).map(|_| connect("pulsar://")).collect();
     let mut told = Vec::new();
-    // A reset is an end as well.
+    // A connection reset also counts as a close.
     let _ = peers.last_mut().unwrap().read_to_end(&mut told);
     assert!(String::from_utf8_lossy(&told).contains("maximum number of connections"));
     let _ = connect("http://").read_to_end(&mut told);
@@ -385,7 +390,7 @@ fn connections_leave_descriptors_to_the_log() {
 #[test]
 fn little_lockable_memory_is_enough() {
     let dir = tempfile::tempdir().unwrap();
-    // The limit of this test's child only: a shell sets it and becomes the broker.
+    // Set the limit only for the child process: a shell sets it and then execs the broker.
     let broker = broker(dir.path());
     let mut command = Command::new("sh");
     command
@@ -397,7 +402,8 @@ fn little_lockable_memory_is_enough() {
     assert_eq!(running.end().code(), Some(0), "{}", running.errors());
 }
 
-/// Answers a system call with EPERM, as the usual seccomp profiles of containers do for those of io_uring.
+/// Makes a system call fail with EPERM, as the default seccomp profiles of containers do for
+/// io_uring.
 #[allow(unsafe_code)]
 fn forbid(command: &mut Command, call: libc::c_long) {
     use std::os::unix::process::CommandExt;
@@ -405,7 +411,8 @@ fn forbid(command: &mut Command, call: libc::c_long) {
     let call = u32::try_from(call).unwrap();
     let forbid = move || {
         let mut filter = [
-            // The number of the call; is it that one? Refused; allowed.
+            // BPF program: load the system call number, compare it with `call`, then either return
+            // EPERM or allow the call.
             step(0x20, 0, 0, 0),
             step(0x15, 0, 1, call),
             step(0x06, 0, 0, 0x0005_0000 | libc::EPERM.cast_unsigned()),
@@ -415,7 +422,7 @@ fn forbid(command: &mut Command, call: libc::c_long) {
             len: 4,
             filter: filter.as_mut_ptr(),
         };
-        // SAFETY: two plain calls; the program outlives the one that reads it.
+        // SAFETY: these are two plain `prctl` calls, and `program` outlives the call that reads it.
         let set = unsafe {
             libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
                 && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &program) == 0
@@ -426,7 +433,7 @@ fn forbid(command: &mut Command, call: libc::c_long) {
             Err(std::io::Error::last_os_error())
         }
     };
-    // SAFETY: it neither allocates nor takes a lock.
+    // SAFETY: the closure neither allocates nor takes a lock.
     unsafe { command.pre_exec(forbid) };
 }
 
@@ -465,7 +472,8 @@ fn where_only_io_uring_register_is_forbidden_it_serves_with_a_ring() {
     let web = running.address("http://").to_owned();
     assert!(get(&web, "/admin/v2/brokers/health").ends_with("\r\nok"));
 
-    // glommio cannot do without that call, so sorts and cold reads take plain file calls.
+    // glommio requires the forbidden system call, so log sorting and cold reads fall back to plain
+    // file IO.
     let topic = "persistent/public/default/t";
     request(&web, "PUT", &format!("/admin/v2/{topic}"), "");
     let payload = "x".repeat(20_000);
@@ -504,7 +512,7 @@ fn connections_beyond_the_limit_are_told_so() {
         text.contains("Reached the maximum number of connections"),
         "{text}"
     );
-    // There is room again when one leaves.
+    // A new connection is accepted again once another connection closes.
     drop(first);
     let start = Instant::now();
     loop {
@@ -526,7 +534,8 @@ fn an_idle_connection_takes_little_more_than_a_kibibyte() {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files).unwrap();
-    // The broker inherits this: one huge page would be as much as all connections.
+    // The broker inherits this setting. One huge page would be as large as the memory of all
+    // connections together.
     rustix::thread::disable_transparent_huge_pages(true).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let running = Running::start(&mut broker(dir.path()));
@@ -545,7 +554,7 @@ fn an_idle_connection_takes_little_more_than_a_kibibyte() {
         let mut stream = TcpStream::connect(running.address("pulsar://")).unwrap();
         stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.write_all(&frame).unwrap();
-        // Two sizes, and the tag of the type.
+        // Read the two size fields of the response, and the tag and value of its command type.
         let mut answer = [0; 10];
         stream.read_exact(&mut answer).unwrap();
         assert_eq!(answer[9], vela_proto::base_command::Type::Connected as u8);
@@ -557,7 +566,7 @@ fn an_idle_connection_takes_little_more_than_a_kibibyte() {
         let (_, rest) = status.split_once("RssAnon:").unwrap();
         rest.split_whitespace().next().unwrap().parse().unwrap()
     };
-    // The first ones pay for what all share.
+    // Open a first batch before measuring, so that shared one-time allocations are not counted.
     let mut peers: Vec<TcpStream> = (0..CONNECTIONS).map(connect).collect();
     let before = private_kib();
     peers.extend((0..CONNECTIONS).map(connect));

@@ -1,4 +1,5 @@
-//! The commands that read or move the start of a subscription's backlog: `peek`, `skip` and `reset`.
+//! The commands that read or move the start of a subscription's backlog: `peek`, `skip` and
+//! `reset`.
 
 use std::io::{IsTerminal, stdout};
 
@@ -13,7 +14,8 @@ use super::topics::{number, of_each_partition, partitions};
 use super::{Admin, Outcome, Output};
 use crate::cli::why::printable;
 
-/// The most entries that are skipped one by one on a partitioned topic. Each takes three requests.
+/// Maximum number of entries that are skipped one at a time on a partitioned topic. Each entry
+/// takes three requests.
 const SINGLE_SKIPS_MAX: u32 = 1000;
 
 /// How many entries to skip.
@@ -36,7 +38,8 @@ pub(super) fn time(text: &str) -> Result<Timestamp, String> {
         "write a duration such as 1h, a time such as 2030-05-17T12:00:00Z, or `earliest`";
     match text {
         "earliest" => return Ok(Timestamp::UNIX_EPOCH),
-        // As a duration it would skip the backlog, where the admin API takes it for the beginning.
+        // Reject a bare 0 as ambiguous: as a duration it would skip the backlog, whereas the admin
+        // API treats 0 as the beginning.
         "0" => return Err(FORMS.into()),
         _ => {}
     }
@@ -50,13 +53,14 @@ pub(super) fn time(text: &str) -> Result<Timestamp, String> {
     }
     match vela_input::duration(text) {
         Ok(ago) => Timestamp::now().checked_sub(ago).map_err(|_| FORMS.into()),
-        // Only an ambiguous unit separates the two parsers, and the error names it.
+        // The two parsers differ only on ambiguous units, and this error names the unit.
         Err(error) if humantime::parse_duration(text).is_ok() => Err(error),
         Err(_) => Err(FORMS.into()),
     }
 }
 
-/// The subscription on the topic or partition that has its oldest waiting entry; `None` if it has no backlog.
+/// Returns the subscription on the topic or partition that holds its oldest backlog entry, or
+/// `None` if there is no backlog.
 fn oldest(admin: &Admin, it: &Subscription) -> Outcome<Option<Subscription>> {
     let route = "stats?getEarliestTimeInBacklog=true&excludePublishers=true&excludeConsumers=true";
     let waiting = |(topic, stats): (Topic, Value)| {
@@ -70,7 +74,8 @@ fn oldest(admin: &Admin, it: &Subscription) -> Outcome<Option<Subscription>> {
 }
 
 pub(super) fn peek(admin: &Admin, it: &Subscription) -> Outcome {
-    // The route would create a missing subscription.
+    // Check that the subscription exists, because the peek route would create a missing
+    // subscription.
     if it.backlog(admin)?.is_none() {
         return Err(format!("{}: it does not exist", it.subject()));
     }
@@ -89,7 +94,8 @@ pub(super) fn peek(admin: &Admin, it: &Subscription) -> Outcome {
     Ok(Output::Raw(String::from_iter(lines).into()))
 }
 
-/// The API skips a number of entries only on a single partition.
+/// Skips the `count` oldest entries of a partitioned topic one at a time, because the admin API can
+/// skip by count only on a single partition.
 fn skip_oldest(admin: &Admin, it: &Subscription, count: u32) -> Outcome<()> {
     for skipped in 0..count {
         let failed = |error| format!("{error}; {skipped} of {count} entries were skipped");
@@ -136,23 +142,24 @@ pub(super) fn skip(admin: &Admin, it: &Subscription, count: Count) -> Outcome {
         .make(admin, send, || it.read_back(admin))
 }
 
-/// What a reset would do.
+/// The predicted effect of resetting a subscription's cursor.
 #[derive(Default)]
 struct Forecast {
-    /// The entries from the new position on.
+    /// Number of entries from the new position to the end of the topic.
     backlog: u64,
-    /// The entries from the first unacknowledged one to the new position.
+    /// Number of entries between the first unacknowledged entry and the new position.
     passed: u64,
-    /// Some of the passed entries may be acknowledged already.
+    /// True if some of the skipped entries may already be acknowledged.
     has_holes: bool,
 }
 
-/// The number of stored entries from a ledger's entry on, according to `internalStats`.
+/// Returns the number of stored entries from the given position onward, according to
+/// `internalStats`.
 fn entries_from(stats: &Value, (ledger, entry): (i64, i64)) -> u64 {
     let ledgers = stats.get("ledgers").and_then(Value::as_array);
     let mut sum = 0_u64;
     for (age, each) in ledgers.into_iter().flatten().rev().enumerate() {
-        // The list reports the open ledger as empty.
+        // The ledger list reports the open ledger as empty, so use `currentLedgerEntries` for it.
         let entries = match age {
             0 => number(stats, "currentLedgerEntries"),
             _ => number(each, "entries"),
@@ -163,11 +170,11 @@ fn entries_from(stats: &Value, (ledger, entry): (i64, i64)) -> u64 {
             _ => 0,
         });
     }
-    // The beginning of the first ledger may be deleted.
+    // Cap the sum, because the beginning of the first ledger may have been deleted.
     sum.min(number(stats, "numberOfEntries"))
 }
 
-/// The cursor of a subscription in `internalStats`, where names are encoded as in a form.
+/// Finds a subscription's cursor in `internalStats`, where cursor names are form-encoded.
 fn cursor<'a>(stats: &'a Value, name: &str) -> Option<&'a Value> {
     let is_named = |key: &str| percent_decode_str(&key.replace('+', " ")).eq(name.bytes());
     let mut cursors = stats.get("cursors")?.as_object()?.iter();
@@ -184,11 +191,12 @@ fn first_unacknowledged(cursor: &Value) -> Option<(i64, i64)> {
 fn forecast(admin: &Admin, it: &Subscription, millis: i64) -> Outcome<Forecast> {
     let mut sum = Forecast::default();
     for (topic, stats) in of_each_partition(admin, &it.topic, "internalStats")? {
-        // The broker refuses the reset of a missing subscription.
+        // Skip a partition without the subscription. The broker would reject the reset there.
         let Some(cursor) = cursor(&stats, it.name()) else {
             continue;
         };
-        // This route searches as the reset does, so it also agrees where publish times do not rise.
+        // This route uses the same search as the reset, so the prediction is right even if publish
+        // times are not monotonic.
         let id = admin.get(&format!("{topic}/messageid/{millis}"))?;
         let part = |name| id.get(name).and_then(Value::as_i64);
         let target = part("ledgerId").zip(part("entryId"));

@@ -1,4 +1,5 @@
-//! What all changes share: the dry run, the question before messages are discarded, and the report.
+//! Logic shared by all modifying commands: the dry run, the confirmation before messages are
+//! discarded, and the final report.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -13,7 +14,7 @@ pub(super) struct Safeguards {
     /// Report what would change, and change nothing
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// On a terminal, do not ask before messages are discarded
+    /// Do not ask for confirmation before discarding messages (only asked on a terminal)
     #[arg(long)]
     yes: bool,
     /// Fail instead of discarding messages
@@ -21,13 +22,13 @@ pub(super) struct Safeguards {
     pub(super) no_discard: bool,
 }
 
-/// A description for people; `None` if the subject does not exist.
+/// A human-readable description of a resource's state, or `None` if the resource does not exist.
 pub(super) type State = Option<String>;
 
-/// What the broker shows after a change.
+/// The state that is read back from the broker after a change.
 pub(super) struct ReadBack {
     pub(super) state: State,
-    /// Why the change did not achieve its purpose.
+    /// The reason why the change did not achieve its purpose, if it failed.
     pub(super) failure: Option<String>,
 }
 
@@ -40,21 +41,24 @@ impl From<State> for ReadBack {
     }
 }
 
-/// A change that is about to be made.
+/// A planned change to one resource, with its current and intended state.
 pub(super) struct Change {
     subject: String,
-    /// An error here does not prevent the change, which may be the remedy for a topic that cannot be read.
+    /// The resource's current state. A read error does not prevent the change, which may be the fix
+    /// for an unreadable topic.
     before: Outcome<State>,
     planned: State,
-    /// The messages that the change discards.
+    /// A description of the messages that the change would discard, if any.
     loss: Option<String>,
-    /// Why a dry run expects the broker to refuse. A real run leaves that decision to the broker.
+    /// The reason why a dry run expects the broker to reject the change. A real run leaves that
+    /// decision to the broker.
     obstacle: Option<String>,
 }
 
-/// Prints a line to standard error, so that standard output stays as scripts expect it.
+/// Prints a line to standard error, so that standard output stays machine-readable.
 pub(in crate::cli) fn report(line: &str) {
-    // A closed standard error must not stop a change, and leaves no place to report the failure.
+    // Ignore write errors: a closed standard error must not stop a change, and there is nowhere to
+    // report the failure.
     let _ = writeln!(io::stderr(), "{}", printable(line));
 }
 
@@ -63,7 +67,7 @@ fn describe(state: &State) -> &str {
 }
 
 impl Change {
-    /// A change of something that may or may not exist.
+    /// Plans a change to a resource that may or may not exist.
     pub(super) fn new(subject: String, before: Outcome<State>, planned: State) -> Self {
         Self {
             subject,
@@ -74,13 +78,13 @@ impl Change {
         }
     }
 
-    /// A change of something that must not exist yet.
+    /// Plans the creation of a resource that must not exist yet.
     pub(super) fn creation(subject: String, before: Outcome<State>, planned: String) -> Self {
         let exists = matches!(before, Ok(Some(_)));
         Self::new(subject, before, Some(planned)).refused_if(exists, "it already exists")
     }
 
-    /// A change of something that must exist.
+    /// Plans a change to a resource that must exist.
     pub(super) fn of_existing(subject: String, before: Outcome<State>, planned: State) -> Self {
         let is_absent = matches!(before, Ok(None));
         Self::new(subject, before, planned).refused_if(is_absent, "it does not exist")
@@ -123,7 +127,8 @@ impl Change {
     }
 
     fn confirm(&self) -> Outcome<()> {
-        // A question on a redirected standard error would look like a command that hangs.
+        // Ask only on a terminal. A prompt on a redirected standard error would look like a hung
+        // command.
         if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
             return Ok(());
         }
@@ -135,7 +140,8 @@ impl Change {
         }
     }
 
-    /// Makes the change with `send`, unless a safeguard prevents it, and reports what `read_back` then finds.
+    /// Applies the change with `send`, unless a safeguard prevents it, and then reports the state
+    /// that `read_back` returns.
     pub(super) fn make(
         &self,
         admin: &Admin,
@@ -155,7 +161,8 @@ impl Change {
             self.confirm()?;
         }
         send()?;
-        // The broker has confirmed the change, so a script must not take a failed read for a failed change.
+        // The broker has confirmed the change, so a failed read-back must not look like a failed
+        // change to a script.
         let found = read_back()
             .unwrap_or_else(|error| Some(format!("changed, but not read back ({error})")).into());
         report(&self.transition(describe(&found.state)));
@@ -165,7 +172,8 @@ impl Change {
         found.failure.map_or(Ok(Output::NOTHING), Err)
     }
 
-    /// The same for a change that has failed unless `read` finds the planned state.
+    /// Like [`Self::make`], but treats the change as failed unless `read` returns the planned
+    /// state.
     pub(super) fn make_exactly(
         &self,
         admin: &Admin,

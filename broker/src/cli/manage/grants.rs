@@ -1,4 +1,4 @@
-//! `vela grants`.
+//! `vela grants`: manages the permissions of roles on namespaces and topics.
 
 use clap::Subcommand;
 use serde_json::Value;
@@ -14,7 +14,7 @@ pub(super) enum Grants {
     /// List the grants on TENANT/NAMESPACE or on a topic
     #[command(visible_alias = "show")]
     List { target: Target },
-    /// Let a role do these things, and no others
+    /// Grant a role exactly these actions, replacing its previous actions
     #[command(visible_aliases = ["create", "change"])]
     Set {
         target: Target,
@@ -26,7 +26,7 @@ pub(super) enum Grants {
     Delete { target: Target, role: Name },
 }
 
-/// Replaces the role's actions, or with `None` revokes them.
+/// Replaces the role's actions, or revokes them if `actions` is `None`.
 fn replace(admin: &Admin, target: &Target, role: &Name, actions: Option<Value>) -> Outcome {
     let read = |query: &str| -> Outcome<Option<String>> {
         let all = admin.get(&format!("{target}/permissions{query}"))?;

@@ -1,4 +1,4 @@
-//! The everyday commands, which call the admin API of a running broker.
+//! The management commands, such as `vela topics`, which call the admin API of a running broker.
 
 mod backlog;
 mod change;
@@ -44,25 +44,26 @@ enum Manage {
     /// Manage subscriptions
     #[command(subcommand)]
     Subscriptions(subscriptions::Subscriptions),
-    /// Manage what roles may do in a namespace or with a topic
+    /// Manage the permissions of roles on a namespace or a topic
     #[command(subcommand)]
     Grants(grants::Grants),
     /// Manage the policies of a namespace or a topic, such as retention and rates
     #[command(subcommand)]
     Policies(policies::Policies),
-    /// Call any route of the admin API, and print its answer
+    /// Call any admin API route, and print the response
     Api {
         #[arg(value_parser = ["GET", "PUT", "POST", "DELETE"], ignore_case = true)]
         method: String,
-        /// Below /admin/v2, unless it begins with a slash
+        /// The path, relative to /admin/v2 unless it starts with a slash
         path: String,
-        /// The body, as JSON
+        /// The request body, as JSON
         #[arg(short, long, allow_hyphen_values = true)]
         data: Option<String>,
     },
 }
 
-// Its paths are below `/admin/v2`.
+// The admin API client of the management commands. Paths passed to its methods are relative to
+// `/admin/v2`.
 #[derive(Args)]
 struct Admin {
     /// Print JSON instead of a table
@@ -80,7 +81,7 @@ impl Admin {
             .json("GET", &format!("/admin/v2/{path}"), "")
     }
 
-    /// `None` if the path names nothing that exists.
+    /// Sends a GET request. Returns `None` if the resource does not exist.
     fn find(&self, path: &str) -> Outcome<Option<Value>> {
         self.connection.find(&format!("/admin/v2/{path}"))
     }
@@ -94,7 +95,8 @@ impl Admin {
         })
     }
 
-    /// Only for [`change::Change::make`], which applies the safeguards.
+    /// Sends a modifying request. Must only be called through [`change::Change::make`], which
+    /// applies the safeguards.
     fn send(&self, method: &str, path: &str, body: Option<Value>) -> Outcome<()> {
         let body = body.map(|it| it.to_string()).unwrap_or_default();
         self.connection
@@ -102,7 +104,8 @@ impl Admin {
             .map(drop)
     }
 
-    /// `vela api` does not know what a route does, so it can neither read the result back nor foresee a loss.
+    /// Runs `vela api`. The command does not know what a route does, so it can neither read the
+    /// result back nor predict discarded messages.
     fn call(&self, method: &str, path: &str, body: &str) -> Outcome {
         let prefix = if path.starts_with('/') {
             ""
@@ -130,7 +133,8 @@ fn explained(argument: Arg) -> Arg {
     }
 }
 
-/// The flags of the connection may stand before and after the action.
+/// Returns the management subcommands. Their connection flags may be given before or after the
+/// action.
 pub(super) fn commands() -> Vec<Command> {
     let common = Admin::augment_args(Command::new("")).mut_args(|it| it.global(true));
     let all = Manage::augment_subcommands(Command::new(""));
@@ -149,7 +153,7 @@ pub(super) fn commands() -> Vec<Command> {
         .collect()
 }
 
-/// Runs the subcommand, if it is one of these.
+/// Runs the subcommand if it is a management command. Returns `None` otherwise.
 #[must_use]
 pub fn run(matches: &ArgMatches) -> Option<ExitCode> {
     let (name, inner) = matches

@@ -1,4 +1,5 @@
-//! The names that users type. Each displays as its part of a path, so that no name can mean another route.
+//! Resource names from the command line. Each type displays as an encoded URL path fragment, so
+//! that no name can address another route.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display, Formatter};
@@ -10,7 +11,7 @@ use vela_metadata::policy::PolicyLevel;
 use super::Outcome;
 use crate::cli::web_client::encoded;
 
-/// A tenant, a subscription or a role.
+/// The name of a tenant, a subscription or a role.
 #[derive(Clone)]
 pub(super) struct Name(pub(super) String);
 
@@ -19,7 +20,7 @@ impl FromStr for Name {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
-            // A proxy would take these out of the path.
+            // Reject these names, because an HTTP proxy would normalize them out of the path.
             "" | "." | ".." => Err("a name must not be empty, `.` or `..`".into()),
             _ => Ok(Self(text.into())),
         }
@@ -61,7 +62,7 @@ impl Display for Namespace {
 
 #[derive(Clone)]
 pub(super) struct Topic {
-    /// The full name.
+    /// The full topic name, including the domain.
     pub(super) name: String,
     path: String,
 }
@@ -94,7 +95,7 @@ impl Display for Topic {
     }
 }
 
-/// A namespace or a topic.
+/// The namespace or topic that a command applies to.
 #[derive(Clone)]
 pub(super) struct Target {
     pub(super) level: PolicyLevel,
@@ -125,7 +126,7 @@ impl FromStr for Target {
 }
 
 impl Target {
-    /// As reports name it.
+    /// Returns the target's description for reports, such as "namespace public/default".
     pub(super) fn subject(&self) -> String {
         format!("{} {}", self.level.name(), self.name)
     }
@@ -144,7 +145,7 @@ pub(super) fn pair(text: &str) -> Result<(String, String), String> {
     Ok((name.into(), value.into()))
 }
 
-/// Refuses a name that has two different values.
+/// Fails if a name is given twice with different values.
 pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> Outcome<()> {
     let is_contradicted =
         |(name, value): &&(String, T)| pairs.iter().any(|it| it.0 == *name && it.1 != *value);
@@ -154,7 +155,8 @@ pub(super) fn distinct<T: PartialEq>(pairs: &[(String, T)]) -> Outcome<()> {
     }
 }
 
-/// Refuses to store a name that only looks like the intended one, as from a file with CR LF. An existing one can still be named.
+/// Rejects a new name with leading or trailing whitespace, such as the CR from a file with CR LF
+/// line endings. Existing resources with such names can still be addressed.
 pub(super) fn check_new(name: &str) -> Outcome<()> {
     match name.trim() == name {
         true => Ok(()),
@@ -164,7 +166,8 @@ pub(super) fn check_new(name: &str) -> Outcome<()> {
     }
 }
 
-/// The items of a list that was typed with commas, in their order and each once.
+/// Returns the trimmed, non-empty items of a comma-separated argument, in order and without
+/// duplicates.
 pub(super) fn items(typed: &[String]) -> Vec<&str> {
     let mut seen = BTreeSet::new();
     let all = typed.iter().map(|it| it.trim());

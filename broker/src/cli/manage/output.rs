@@ -1,4 +1,4 @@
-//! What a command prints.
+//! Formats the output of management commands as tables or JSON.
 
 use std::collections::BTreeSet;
 
@@ -6,12 +6,12 @@ use serde_json::Value;
 
 use crate::cli::why::printable;
 
-/// Titles, each with the JSON pointer to its value.
+/// The fields to display: each has a title and a JSON pointer to its value.
 pub(super) type Fields = &'static [(&'static str, &'static str)];
 
 pub(super) enum Output {
     Raw(Vec<u8>),
-    /// For programs and for people.
+    /// The result as JSON for `--json`, and as table rows for people.
     Table(Value, Vec<Vec<String>>),
 }
 
@@ -37,14 +37,15 @@ pub(super) fn cell(value: Option<&Value>) -> String {
     }
 }
 
-/// A list whose order does not matter.
+/// Formats a JSON list whose order does not matter, with its items sorted.
 pub(super) fn sorted(list: Option<&Value>) -> String {
     let items = list.and_then(Value::as_array).into_iter().flatten();
     let items = BTreeSet::from_iter(items.filter_map(Value::as_str));
     cell(Some(&Value::from_iter(items)))
 }
 
-/// A pointer that ends with `#` counts the items.
+/// Formats the value at a JSON pointer. A pointer that ends with `#` gives the number of items
+/// instead.
 fn field(value: &Value, pointer: &str) -> String {
     match pointer.strip_suffix('#').map(|it| value.pointer(it)) {
         Some(Some(Value::Array(items))) => items.len().to_string(),
@@ -64,7 +65,7 @@ impl Output {
         )
     }
 
-    /// A line for each field.
+    /// Builds a table with one row per field.
     pub(super) fn record(value: Value, fields: Fields) -> Self {
         let lines = fields
             .iter()
@@ -73,7 +74,7 @@ impl Output {
         Self::Table(value, lines)
     }
 
-    /// A line for each member of an object, and a column for each field.
+    /// Builds a table with one row per member of a JSON object, and one column per field.
     pub(super) fn members(value: Value, title: &str, fields: Fields) -> Self {
         let head = [title]
             .into_iter()

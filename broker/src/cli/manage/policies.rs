@@ -1,4 +1,4 @@
-//! `vela policies`. Names, members and routes come from the table of policies.
+//! `vela policies`. Policy names, members and routes come from the policy table.
 
 mod levels;
 mod typed;
@@ -25,13 +25,13 @@ const PARTITIONS: &str = "defaultNumPartitions";
 #[derive(Args)]
 pub(super) struct Named {
     target: Target,
-    /// As `vela policies list` names it
+    /// The policy name, as shown by `vela policies list`
     policy: String,
 }
 
 #[derive(Subcommand)]
 pub(super) enum Policies {
-    /// List the policies of TENANT/NAMESPACE or of a topic; `-` is inherited
+    /// List the policies of TENANT/NAMESPACE or of a topic; `-` means inherited
     List { target: Target },
     /// Show one policy
     Show(Named),
@@ -40,11 +40,12 @@ pub(super) enum Policies {
     Set {
         #[command(flatten)]
         it: Named,
-        /// A number, a time or size such as 7d or 10G, a word, a list, the whole policy as JSON, or MEMBER=VALUE for each member that changes. The other members keep their effective values
+        /// A number, a time or size such as 7d or 10G, a word, a list, the whole policy as JSON, or
+        /// MEMBER=VALUE for each member that changes. The other members keep their effective values
         #[arg(required = true, allow_negative_numbers = true)]
         value: Vec<String>,
     },
-    /// Have a policy inherited again
+    /// Remove a policy, so that its value is inherited again
     Delete(Named),
 }
 
@@ -55,7 +56,7 @@ struct Row<'a> {
     place: &'static PolicyPlace,
 }
 
-/// The policies that have a route and an effect.
+/// Returns the target's policies that have an admin route and an effect in Vela.
 fn rows(target: &Target) -> impl Iterator<Item = Row<'_>> {
     let all = Policy::all(target.level).map(move |(policy, place)| Row {
         target,
@@ -68,7 +69,8 @@ fn rows(target: &Target) -> impl Iterator<Item = Row<'_>> {
 impl Named {
     fn row(&self) -> Outcome<Row<'_>> {
         let is_typed = |name: &str| !name.is_empty() && name.eq_ignore_ascii_case(&self.policy);
-        // Some policies have another name on the other level, such as `deduplicationEnabled` on a topic.
+        // Also accept a policy's name at the other level, such as `deduplicationEnabled`, the
+        // topic-level name of `deduplication`.
         let has_other_name = |it: &Row<'_>| {
             !it.is_quota()
                 && PolicyLevel::ALL
@@ -88,14 +90,14 @@ impl Named {
     }
 }
 
-/// A value for people, with the meaning of each number that has a unit: `86400 (1d)`.
+/// Formats a value for people, annotating each number that has a unit, as in `86400 (1d)`.
 fn with_units(field: &str, value: &Value) -> String {
     match (
         value.as_object().filter(|it| !it.is_empty()),
         units::show(field, value),
     ) {
         (Some(members), _) => {
-            // `limit` repeats `limitSize`.
+            // Hide `limit`, which duplicates `limitSize`.
             let shown = members.iter().filter(|(name, _)| *name != "limit");
             Vec::from_iter(shown.map(|(name, it)| format!("{name}={}", with_units(name, it))))
                 .join(" ")
@@ -105,7 +107,7 @@ fn with_units(field: &str, value: &Value) -> String {
     }
 }
 
-/// A value on standard output, where scripts expect plain numbers.
+/// Formats a value for standard output: with units on a terminal, and as plain numbers for scripts.
 fn shown(policy: &str, value: &Value) -> String {
     match stdout().is_terminal() {
         true => with_units(policy, value),
@@ -113,7 +115,7 @@ fn shown(policy: &str, value: &Value) -> String {
     }
 }
 
-/// Whether the broker shows all of a value that was sent.
+/// Returns whether the stored value contains everything that was sent.
 fn contains(stored: &Value, sent: &Value) -> bool {
     match sent.as_object() {
         Some(members) => members
@@ -145,7 +147,7 @@ impl Row<'_> {
         format!("{}/{route}{}", self.target, self.place.name)
     }
 
-    /// What the target itself sets.
+    /// Fetches the policy value that is set on the target itself.
     fn get(&self, admin: &Admin, query: &str) -> Outcome<Value> {
         if !self.is_quota() {
             return admin.get(&format!("{}{query}", self.path()));
@@ -159,12 +161,14 @@ impl Row<'_> {
 
     fn levels(&self, admin: &Admin) -> Outcome<Levels> {
         let all = admin.get(&format!("{}/policyLevels", self.target))?;
-        // The route prefers the name that a policy has on topics.
+        // The `policyLevels` route uses a policy's topic-level name where one exists.
         let names = [self.policy.name(PolicyLevel::Topic), self.place.name];
         if let Some(by_level) = names.into_iter().find_map(|it| all.get(it)) {
             return Ok(Levels::new(self.policy, by_level));
         }
-        // It lacks most policies that only namespaces have. The route of this one answers 0 even if the broker has a limit.
+        // `policyLevels` omits most namespace-only policies, so fetch the value directly. The
+        // `maxTopicsPerNamespace` route returns 0 even if the broker has a limit, so read that
+        // value from the namespace's document.
         let own = match self.policy.is(&MAX_TOPICS) {
             true => admin
                 .get(&self.target.to_string())?
@@ -188,7 +192,7 @@ impl Row<'_> {
         }
     }
 
-    /// The change that gives the target's level this value.
+    /// Plans the change that sets the policy to `value` at the target's level.
     fn change(&self, before: Levels, value: &Value) -> Change {
         let after = before.clone().with(self.target.level, value);
         let subject = format!("Policy {} of {}", self.name(), self.target.subject());
@@ -200,14 +204,16 @@ impl Row<'_> {
         .discarding(loss(self.policy, &before.effective(), &after.effective()))
     }
 
-    /// The API resets a member that is left out, so this adds those that do not change.
+    /// Merges `changes` with the policy's unchanged members, because the admin API resets any
+    /// member that is omitted.
     fn merged(
         &self,
         admin: &Admin,
         levels: &Levels,
         changes: Map<String, Value>,
     ) -> Outcome<Value> {
-        // The broker inherits each absent member of `offloadPolicies` by itself.
+        // The broker inherits each absent member of `offloadPolicies` separately, so start from the
+        // target's own value.
         let base = match self.policy.is(&OFFLOAD) {
             true => self.get(admin, "")?,
             false => levels.effective(),
@@ -215,7 +221,7 @@ impl Row<'_> {
         let mut members = base.as_object().cloned().unwrap_or_default();
         let sets_partitions = changes.contains_key(PARTITIONS);
         members.extend(changes);
-        // The API refuses a number of partitions for topics that have none.
+        // The admin API rejects a partition count for the non-partitioned topic type.
         if self.policy.is(&AUTO_CREATION)
             && !sets_partitions
             && members
@@ -227,7 +233,7 @@ impl Row<'_> {
         Ok(members.into())
     }
 
-    /// The value to send for the words that were typed.
+    /// Converts the command-line words to the policy value to send.
     fn value(&self, admin: &Admin, levels: &Levels, words: &[String]) -> Outcome<Value> {
         let (given, value) = match typed::read(self, words)? {
             Typed::Whole(value) => (value.clone(), value),
@@ -241,7 +247,7 @@ impl Row<'_> {
         {
             return Err("this quota has no `limit`, which would mean 0 bytes: add one, or write MEMBER=VALUE to keep the effective limit".into());
         }
-        // The API takes a word that it does not know for the removal of the policy.
+        // Validate locally, because the admin API treats an unknown word as removing the policy.
         let value = match self
             .policy
             .parse(self.target.level, self.target.level.name(), value)
@@ -296,7 +302,8 @@ impl Row<'_> {
             .make(admin, || self.send(admin, &value), read_back)
     }
 
-    /// A namespace also has each threshold as a policy of its own, which would stay in force.
+    /// Removes a namespace's offload policies, including the separate threshold policies, which
+    /// would otherwise stay in effect.
     fn remove_offload_policies(&self, admin: &Admin) -> Outcome<()> {
         let path = |name: &str| format!("{}/{name}", self.target);
         admin.send("DELETE", &path("removeOffloadPolicies"), None)?;
@@ -317,7 +324,7 @@ impl Row<'_> {
                 self.name()
             ));
         }
-        // A topic's global policy takes the place of its local one.
+        // Once a topic's local policy is removed, its global policy takes effect.
         let left = match self.target.level == PolicyLevel::Topic && self.policy.has_global_form {
             true => self.get(admin, "?isGlobal=true")?,
             false => Value::Null,

@@ -1,4 +1,4 @@
-//! `vela status`: the figures of the page's overview.
+//! `vela status`: prints the key figures from the web UI's overview.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! `vela subscriptions`.
+//! `vela subscriptions`: lists, creates, inspects and changes subscriptions.
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
@@ -33,17 +33,18 @@ pub(super) fn backlog_state(entries: u64) -> String {
     format!("a backlog of {}", counted(entries, "entry", "entries"))
 }
 
-/// The loss of so many entries of a backlog.
+/// Describes the loss of `entries` unacknowledged entries, or returns `None` for 0.
 pub(super) fn unacknowledged(entries: u64) -> Option<String> {
     (entries > 0).then(|| counted(entries, "unacknowledged entry", "unacknowledged entries"))
 }
 
-/// The loss from a backlog that could not be read.
+/// Describes the loss of a backlog whose size could not be read.
 pub(super) fn unknown_loss() -> Option<String> {
     Some("an unknown number of unacknowledged entries".into())
 }
 
-/// What new properties discard: the broker acknowledges the messages that a subscription's selector rejects.
+/// Describes the messages that new subscription properties would discard. The broker acknowledges
+/// messages that a subscription's selector rejects.
 fn selector_loss(before: &Map<String, Value>, after: &Map<String, Value>) -> Option<String> {
     let is_filtering = |all: &Map<String, Value>| {
         let switch = all.get("jms.filtering").and_then(Value::as_str);
@@ -62,7 +63,7 @@ impl Subscription {
         &self.subscription.0
     }
 
-    /// The same subscription on another topic, such as a partition.
+    /// Returns the subscription of the same name on another topic, such as a partition.
     pub(super) fn on(&self, topic: Topic) -> Self {
         let subscription = self.subscription.clone();
         Self {
@@ -75,7 +76,8 @@ impl Subscription {
         format!("Subscription {} of {}", self.name(), self.topic.name)
     }
 
-    /// As in Pulsar, a subscription's name is encoded twice.
+    /// Returns the subscription's admin API path, followed by `rest`. As in Pulsar, the
+    /// subscription name is encoded twice.
     pub(super) fn path(&self, rest: &str) -> String {
         format!(
             "{}/subscription/{}{rest}",
@@ -84,7 +86,7 @@ impl Subscription {
         )
     }
 
-    /// Its unacknowledged entries; `None` if it does not exist.
+    /// Returns the subscription's backlog in entries, or `None` if the subscription does not exist.
     pub(super) fn backlog(&self, admin: &Admin) -> Outcome<Option<u64>> {
         let stats = find_stats(admin, &self.topic)?.unwrap_or_default();
         if let Some(own) = stats
@@ -93,7 +95,7 @@ impl Subscription {
         {
             return Ok(Some(number(own, "msgBacklog")));
         }
-        // The cursor of a replicator is named PREFIX.CLUSTER, and the statistics list it by its cluster.
+        // A replicator's cursor is named PREFIX.CLUSTER, and the stats list it under its cluster.
         let replicators = stats.get("replication").and_then(Value::as_object);
         let mut replicators = replicators.into_iter().flatten();
         let own = replicators.find(|(cluster, _)| self.name().ends_with(&format!(".{cluster}")));
@@ -177,35 +179,36 @@ pub(super) enum Subscriptions {
     Create {
         #[command(flatten)]
         it: Subscription,
-        /// Begin at the first stored message instead
+        /// Start at the earliest stored message instead of the end of the topic
         #[arg(long)]
         earliest: bool,
     },
     /// Show a subscription's statistics
     Show(Subscription),
-    /// Print the payload of its oldest waiting entry
+    /// Print the payload of a subscription's oldest backlog entry
     Peek(Subscription),
-    /// Set some of its properties
+    /// Set properties of a subscription
     Change {
         #[command(flatten)]
         it: Subscription,
-        /// An empty value removes the property
+        /// The properties to set. An empty value removes the property
         #[arg(value_name = "NAME=VALUE", value_parser = pair, required = true)]
         properties: Vec<(String, String)>,
     },
-    /// Give up the oldest entries of its backlog
+    /// Discard the oldest entries of a subscription's backlog
     Skip {
         #[command(flatten)]
         it: Subscription,
-        /// Their number, or `all`
+        /// The number of entries to skip, or `all`
         #[arg(value_parser = backlog::count)]
         count: Count,
     },
-    /// Deliver the stored messages from a time on, and discard the backlog before it
+    /// Reset a subscription to a time: deliver the stored messages from that time on, and discard
+    /// the earlier backlog
     Reset {
         #[command(flatten)]
         it: Subscription,
-        /// So long ago, such as 1h; a time such as 2030-05-17T12:00:00Z; or `earliest`
+        /// An age such as 1h, a time such as 2030-05-17T12:00:00Z, or `earliest`
         #[arg(value_parser = backlog::time)]
         time: Timestamp,
     },
@@ -213,7 +216,7 @@ pub(super) enum Subscriptions {
     Delete {
         #[command(flatten)]
         it: Subscription,
-        /// Close its consumers
+        /// Disconnect the subscription's consumers
         #[arg(long)]
         force: bool,
     },

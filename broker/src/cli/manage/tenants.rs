@@ -12,10 +12,10 @@ use super::{Admin, Outcome, Output};
 #[derive(Args)]
 pub(super) struct Tenant {
     tenant: Name,
-    /// The roles that administer it, separated by commas
+    /// The tenant's admin roles, separated by commas
     #[arg(long, value_name = "ROLES", value_delimiter = ',')]
     admin_roles: Option<Vec<String>>,
-    /// The clusters that it may use; a new tenant gets all by default
+    /// The clusters that the tenant may use. By default, a new tenant may use all clusters
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     clusters: Option<Vec<String>>,
 }
@@ -38,7 +38,8 @@ fn tenant_subject(tenant: &Name) -> String {
     format!("Tenant {}", tenant.0)
 }
 
-/// The deletion of something that must be empty. Only a dry run lists the `contents`.
+/// Plans the deletion of a tenant or namespace, which must be empty. Only a dry run lists its
+/// `contents`.
 fn deletion(
     admin: &Admin,
     subject: String,
@@ -57,7 +58,7 @@ fn deletion(
 }
 
 impl Tenant {
-    /// The tenant with the given lists, and with those of `base` where none is given.
+    /// Builds the tenant's JSON from the given flags, taking any omitted list from `base`.
     fn document(&self, base: &Value) -> Value {
         let member = |(name, given): (&'static str, &Option<Vec<String>>)| {
             let given = given.as_deref().map(|it| Value::from(items(it)));
@@ -101,7 +102,7 @@ pub(super) enum Tenants {
     Create(Tenant),
     /// Show a tenant's roles and clusters
     Show { tenant: Name },
-    /// Replace its roles or its clusters
+    /// Replace a tenant's admin roles or allowed clusters
     Change(Tenant),
     /// Delete a tenant that has no namespaces
     Delete { tenant: Name },
@@ -141,12 +142,12 @@ pub(super) enum Namespaces {
     },
     /// Create a namespace, TENANT/NAME
     Create { namespace: Namespace },
-    /// Show a namespace; `vela policies list` has all its policies
+    /// Show a namespace. Use `vela policies list` to see all its policies
     Show { namespace: Namespace },
-    /// Replace the clusters between which it is replicated
+    /// Replace a namespace's replication clusters
     Change {
         namespace: Namespace,
-        /// Separated by commas
+        /// The cluster names, separated by commas
         #[arg(long, value_name = "NAMES", value_delimiter = ',', required = true)]
         clusters: Vec<String>,
     },

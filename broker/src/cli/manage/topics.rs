@@ -1,4 +1,4 @@
-//! `vela topics`. The same commands serve topics with and without partitions.
+//! `vela topics`. The same commands handle partitioned and non-partitioned topics.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ const FIELDS: Fields = &[
 
 #[derive(Subcommand)]
 pub(super) enum Topics {
-    /// List the topics of a namespace, a partitioned one once
+    /// List the topics of a namespace, with each partitioned topic listed once
     List {
         #[arg(default_value = "public/default")]
         namespace: Namespace,
@@ -32,36 +32,36 @@ pub(super) enum Topics {
     /// Create a topic
     Create {
         topic: Topic,
-        /// Make it a partitioned topic
+        /// Create a partitioned topic with this many partitions
         #[arg(long, value_name = "COUNT")]
         partitions: Option<u32>,
     },
     /// Show a topic's statistics
     Show { topic: Topic },
-    /// Give a partitioned topic more partitions
+    /// Add partitions to a partitioned topic
     Change {
         topic: Topic,
-        /// Their new number
+        /// The new total number of partitions
         #[arg(long, value_name = "COUNT")]
         partitions: u32,
     },
-    /// Make its clients reconnect, which redelivers what is not acknowledged
+    /// Unload a topic: its clients reconnect, and unacknowledged messages are redelivered
     Unload { topic: Topic },
     /// Delete a topic with its messages
     Delete {
         topic: Topic,
-        /// Close its clients
+        /// Disconnect the topic's producers and consumers
         #[arg(long)]
         force: bool,
     },
 }
 
-/// A count in statistics; 0 if they lack it.
+/// Returns a numeric field of a stats object, or 0 if the field is missing.
 pub(super) fn number(stats: &Value, name: &str) -> u64 {
     stats.get(name).and_then(Value::as_u64).unwrap_or(0)
 }
 
-/// The items of a list in statistics, or the values of an object.
+/// Returns the items of an array field in a stats object, or the values of an object field.
 fn members<'a>(stats: &'a Value, name: &str) -> Vec<&'a Value> {
     match stats.get(name) {
         Some(Value::Array(items)) => items.iter().collect(),
@@ -70,7 +70,8 @@ fn members<'a>(stats: &'a Value, name: &str) -> Vec<&'a Value> {
     }
 }
 
-/// 0 for a topic that is not partitioned, and `None` for a missing one.
+/// Returns a topic's partition count: 0 for a non-partitioned topic, and `None` for a missing
+/// topic.
 pub(super) fn partitions(admin: &Admin, topic: &Topic) -> Outcome<Option<u64>> {
     let found = admin.find(&format!("{topic}/partitions"))?;
     Ok(found.map(|it| number(&it, "partitions")))
@@ -91,7 +92,7 @@ pub(super) fn stats(admin: &Admin, topic: &Topic) -> Outcome<Value> {
     admin.get(&stats_path(topic, is_partitioned(admin, topic)?))
 }
 
-/// `None` for a missing topic.
+/// Returns a topic's stats, or `None` if the topic does not exist.
 pub(super) fn find_stats(admin: &Admin, topic: &Topic) -> Outcome<Option<Value>> {
     match partitions(admin, topic)? {
         Some(count) => admin.find(&stats_path(topic, count > 0)),
@@ -99,7 +100,8 @@ pub(super) fn find_stats(admin: &Admin, topic: &Topic) -> Outcome<Option<Value>>
     }
 }
 
-/// The answer of `stats` or `internalStats` for each partition, or for the topic itself. Empty for a missing topic.
+/// Returns the `stats` or `internalStats` response for each partition, or for the topic itself. The
+/// result is empty if the topic does not exist.
 pub(super) fn of_each_partition(
     admin: &Admin,
     topic: &Topic,
@@ -127,7 +129,7 @@ fn list(admin: &Admin, namespace: &Namespace) -> Outcome {
     names(admin, namespace).map(Output::names)
 }
 
-/// The topics of all kinds, without partitions and system topics.
+/// Returns a namespace's topics of all kinds, excluding individual partitions and system topics.
 pub(super) fn names(admin: &Admin, namespace: &Namespace) -> Outcome<Vec<String>> {
     let mut all = admin.names(&format!("scalable/{namespace}"))?;
     for domain in ["persistent", "non-persistent"] {
@@ -223,7 +225,8 @@ fn describe_content(stats: &Value) -> String {
     )
 }
 
-/// The messages that go with a topic. Retained messages count too, since readers never acknowledge any.
+/// Describes the messages that deleting a topic would discard. Retained messages count too, because
+/// readers never acknowledge messages.
 fn content_loss(stats: &Value) -> Option<String> {
     let sum = |group: &str, name: &str| -> u64 {
         members(stats, group)

@@ -1,14 +1,14 @@
-//! Numbers as people type and read them.
+//! Parses and formats policy numbers with human-friendly units.
 
 use serde_json::Value;
 use vela_input::Unit;
 
 use super::Outcome;
 
-/// The only field that counts per second whatever its period is.
+/// The only rate field that is always per second, regardless of any configured period.
 const PUBLISHED_BYTES: &str = "publishThrottlingRateInByte";
 
-/// What a plain number counts in a policy, or in a member of one.
+/// Returns the unit of a plain number in a policy or policy member, if it has a unit.
 pub(super) fn unit_name(field: &str) -> Option<&'static str> {
     Some(match field {
         "offloadDeletionLagMs"
@@ -35,7 +35,8 @@ pub(super) fn unit_name(field: &str) -> Option<&'static str> {
     })
 }
 
-/// Whether a text begins like `86.400` or `1,500G`, which is a fraction in some countries and thousands in others.
+/// Returns whether `text` starts like `86.400` or `1,500G`, where the separator marks a fraction in
+/// some countries and thousands in others.
 pub(super) fn has_ambiguous_separator(text: &str) -> bool {
     text.split_once(['.', ',']).is_some_and(|(whole, rest)| {
         whole.parse::<i64>().is_ok_and(|it| it != 0)
@@ -43,7 +44,7 @@ pub(super) fn has_ambiguous_separator(text: &str) -> bool {
     })
 }
 
-/// The JSON for the text that was typed for a field.
+/// Converts the text typed for a field to JSON, resolving any unit.
 pub(super) fn read(field: &str, text: &str) -> Outcome<Value> {
     let text = text.trim();
     let refusal = |reason: &str| format!("`{text}` is no value of {field}: {reason}");
@@ -87,7 +88,8 @@ pub(super) fn size(bytes: u64) -> String {
     }
 }
 
-/// The largest unit is the day, because humantime's months and years are no whole numbers of days.
+/// Formats a duration. The largest unit is the day, because humantime's months and years are not
+/// whole numbers of days.
 fn time(mut millis: u128) -> String {
     let units = [
         (86_400_000, "d"),
@@ -106,7 +108,8 @@ fn time(mut millis: u128) -> String {
     text
 }
 
-/// A field's number with its unit, such as `1d`. `None` for 0 and negative numbers, which often mean no limit.
+/// Formats a field's number with its unit, such as `1d`. Returns `None` for 0 and negative numbers,
+/// which often mean unlimited.
 pub(super) fn show(field: &str, value: &Value) -> Option<String> {
     let count = value.as_u64().filter(|it| *it > 0)?;
     Some(match Unit::named(unit_name(field)?)? {

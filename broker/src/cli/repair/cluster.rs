@@ -21,7 +21,8 @@ const BEHIND: &str = "storageUrl lacks the newest restore points that the metada
 const NO_JOURNALS: &str = "journalUrl lacks the cluster's mark, so its store may be unmounted or at another endpoint. If \
                            the journals are gone for good, repair with --bucket-is-lost";
 
-/// Why the damage may not be real, apart from the losses that the operator has confirmed.
+/// Returns a reason why the reported damage may not be real, such as an outdated copy of the
+/// bucket, unless the operator has already confirmed that loss.
 fn doubt(findings: &Findings, is_bucket_lost: bool, is_journal_lost: bool) -> Option<String> {
     if findings.may_be_of_a_copy() && !is_bucket_lost {
         Some(BEHIND.into())
@@ -77,7 +78,8 @@ impl<P: Fn(&str, u64, u64)> Command for Terminal<'_, P> {
         namespace_keys(LOST_AND_FOUND, &self.settings.cluster_name).into()
     }
 
-    /// Nothing is given up that was not printed.
+    /// Prints a shard's report, and accepts the repair only if printing succeeded, so that no data
+    /// is given up without being reported.
     fn accepts(&self, shard: u32, report: &Report) -> bool {
         lines(shard, report).iter().all(|line| say(line).is_ok()) && self.yes
     }
@@ -108,7 +110,8 @@ fn report(findings: &Findings) -> io::Result<()> {
     let of_shards = findings
         .damaged()
         .flat_map(|(shard, it)| lines(shard, &it.report));
-    // All shards of a broker report the gap in its journal.
+    // Deduplicate the lines, because every shard of a broker reports the same gap in that broker's
+    // journal.
     let mut said = BTreeSet::new();
     for line in saved.chain(damage).chain(of_shards) {
         if said.insert(line.clone()) {
@@ -125,7 +128,8 @@ fn report(findings: &Findings) -> io::Result<()> {
     ))
 }
 
-/// Checks the cluster as of now if the settings name its etcd and there is no time; else a restore point.
+/// Checks the cluster's current state if the settings name its metadata store and `--at` is not
+/// given. Otherwise checks a restore point.
 pub(super) fn check(settings: &Settings, flags: &ArgMatches) -> Result<bool, Box<dyn Error>> {
     let (at, is_journal_lost) = (
         flags.get_one("at").copied(),

@@ -1,4 +1,5 @@
-//! What restore points hold of one topic or namespace, and which of those topics the running broker still has.
+//! Reads the state of one topic or namespace from restore points, and determines which of those
+//! topics still exist on the running broker.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ use crate::cli::backup::time;
 use crate::cli::web_client::{WebClient, encoded};
 use crate::offline::excerpt::open_point;
 
-/// A partition, or a topic that has none.
+/// The state of a partition, or of a non-partitioned topic, in a restore point.
 #[derive(Clone, Copy)]
 pub(super) struct Partition {
     created_ms: u64,
@@ -26,20 +27,22 @@ pub(super) struct Partition {
     has_backlog: bool,
 }
 
-/// A topic as one restore point has it.
+/// The state of a topic in one restore point.
 #[derive(Clone)]
 pub(super) struct StoredTopic {
     name: String,
-    /// The time of the point.
+    /// The restore point's time, in milliseconds since the Unix epoch.
     wall_ms: u64,
-    /// The topics of this name that were created from this time on have been considered.
+    /// All topics of this name that were created at or after this time have already been
+    /// considered.
     pub(super) considered_from_ms: u64,
     pub(super) partitions: BTreeMap<String, Partition>,
-    /// The names of the cursors in this point, and in the earlier points that have been considered.
+    /// The cursor names in this restore point, and in the earlier restore points considered so far.
     subscriptions: BTreeSet<String>,
-    /// Its keys, and those of its namespace and tenant.
+    /// The metadata keys of the topic, its namespace and its tenant.
     pub(super) metadata: BTreeMap<String, Bytes>,
-    /// Its last permissions were removed just before this point, by a revocation or by the deletion.
+    /// True if the topic's last permissions were removed just before this restore point, either by
+    /// a revocation or by the deletion.
     has_lost_grants: bool,
 }
 
@@ -88,8 +91,9 @@ impl StoredTopic {
         self.partitions.values().any(|it| it.has_entries)
     }
 
-    /// Takes the last state of an earlier topic with the same name if this one is empty, as a topic is that a consumer has
-    /// created again. Returns whether it has done so.
+    /// Replaces this state with that of an `earlier` topic of the same name if this topic is empty,
+    /// as it is when a consumer has recreated a deleted topic. Returns whether the state was
+    /// replaced.
     pub(super) fn consider_predecessor(&mut self, earlier: Self) -> bool {
         if earlier.considered_from_ms >= self.considered_from_ms {
             return false;
@@ -118,8 +122,9 @@ impl StoredTopic {
             .any(|(name, own)| other.partitions.get(name).is_none_or(|it| it.end < own.end))
     }
 
-    /// Takes from an earlier point what the deletion had already removed from this one. In a cluster, a point's metadata
-    /// is newer than its shards. Returns whether the messages must come from the earlier point too.
+    /// Fills in, from an `earlier` restore point, the parts that the deletion had already removed
+    /// from this one. In a cluster, a restore point's metadata is newer than its shards. Returns
+    /// whether the messages must also come from the earlier restore point.
     pub(super) fn complete_from(&mut self, earlier: Self) -> bool {
         let is_known = |(name, old): (&String, &Partition)| {
             self.partitions
@@ -157,7 +162,8 @@ impl StoredTopic {
         goes_back
     }
 
-    /// `covers_messages` means that no message to restore is newer than the earlier keys.
+    /// Adds the metadata keys that only the `earlier` restore point has. `covers_messages` means
+    /// that no message to restore is newer than those keys.
     fn complete_metadata(&mut self, mut earlier: BTreeMap<String, Bytes>, covers_messages: bool) {
         let is_schema = |key: &String| Table::Schema.has(key) || Table::SchemaVersion.has(key);
         let lost = Vec::from_iter(
@@ -167,7 +173,8 @@ impl StoredTopic {
                 .cloned(),
         );
         let policies = Table::TopicPolicies.topic_key(&self.name);
-        // Revoking the last permission also deletes a document that has nothing else.
+        // The policy document may be missing because its last permission was revoked, which deletes
+        // a document that has nothing else.
         if !self.has_lost_grants
             && lost == [policies.as_str()]
             && let Some(grants) = earlier.get(&policies).and_then(|it| only_grants(it))
@@ -181,7 +188,8 @@ impl StoredTopic {
         if self.has_lost_grants {
             earlier.remove(&policies);
         }
-        // A client that reconnects after the deletion registers its schema as the first version.
+        // Prefer the earlier schemas: a client that reconnects after the deletion registers its own
+        // schema as a new first version.
         if covers_messages && lost.iter().any(is_schema) {
             self.metadata.retain(|key, _| !is_schema(key));
         } else if self.metadata.keys().any(|it| Table::Schema.has(it)) {
@@ -202,15 +210,15 @@ fn only_grants(policies: &[u8]) -> Option<Value> {
 
 type Topics = BTreeMap<String, StoredTopic>;
 
-/// The restore points of a bucket, by their index from the oldest on.
+/// The restore points in a bucket, indexed from the oldest.
 pub(super) struct Points<'a> {
     settings: &'a Settings,
     broker: &'a WebClient,
-    /// A topic or a namespace.
+    /// The name of the topic or namespace to restore.
     name: &'a str,
     times: Vec<u64>,
     last_read: Option<(usize, Topics)>,
-    /// The answers of [`Self::live_since`].
+    /// Cached results of [`Self::live_since`].
     live: BTreeMap<String, Option<u64>>,
 }
 
@@ -234,7 +242,8 @@ impl<'a> Points<'a> {
         })
     }
 
-    /// Milliseconds since 1970. An index beyond the newest point stands for that point.
+    /// Returns a restore point's time in milliseconds since the Unix epoch. An index beyond the
+    /// newest restore point refers to the newest.
     pub(super) fn time(&self, index: usize) -> u64 {
         self.times
             .get(index)
@@ -256,7 +265,8 @@ impl<'a> Points<'a> {
             .ok_or("no restore point is as old as that time: `vela restore --list` shows them")?)
     }
 
-    /// When the running broker's topic or partition of this name was created, if there is one.
+    /// Returns the creation time of the topic or partition `name` on the running broker, or `None`
+    /// if it does not exist there.
     pub(super) fn live_since(&mut self, name: &str) -> Outcome<Option<u64>> {
         if let Some(known) = self.live.get(name) {
             return Ok(*known);
@@ -275,7 +285,8 @@ impl<'a> Points<'a> {
         Ok(since)
     }
 
-    /// The topics of a point, with only those partitions that have been deleted since.
+    /// Returns the topics of a restore point, with only the partitions that have since been
+    /// deleted.
     pub(super) fn deleted(&mut self, index: usize) -> Outcome<Topics> {
         let mut topics = self.topics(index)?;
         for topic in topics.values_mut() {
@@ -294,7 +305,7 @@ impl<'a> Points<'a> {
             return Ok(topics.clone());
         }
         let topics = match self.read(self.time(index)) {
-            // The oldest points expire during a search.
+            // The oldest restore points may expire during a search. Treat such a point as empty.
             Err(_) if !vela_backup_io::list(self.settings)?.contains(&self.time(index)) => {
                 Topics::new()
             }
@@ -304,7 +315,7 @@ impl<'a> Points<'a> {
         Ok(topics)
     }
 
-    /// The value of a metadata key in a point.
+    /// Returns the value of a metadata key in a restore point.
     pub(super) fn value(&self, index: usize, key: &str) -> Outcome<Option<Bytes>> {
         let metadata = open_point(self.settings, self.time(index))?.metadata;
         Ok(metadata.into_iter().find(|it| it.0 == key).map(|it| it.1))

@@ -1,7 +1,7 @@
-//! Finds the restore points that hold deleted topics.
+//! Finds the restore points that contain deleted topics.
 //!
-//! No record says when a topic was deleted. A stored topic counts as deleted if the running broker has no topic with
-//! its name and its creation time.
+//! There is no record of when a topic was deleted. A topic in a restore point counts as deleted if
+//! the running broker has no topic with the same name and creation time.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,25 +16,26 @@ use super::{Outcome, report};
 use crate::cli::backup::time;
 use crate::offline::excerpt::Selection;
 
-/// Restore points that a search samples before it gives up and asks for `--at`.
+/// Maximum number of restore points that a search samples before it gives up and asks for `--at`.
 const SAMPLES_MAX: usize = 128;
-/// Deletions that follow each other within this time count as one. A cluster's shards also need some of this time
-/// until all of them show a deletion.
+/// Deletions within this many milliseconds of each other count as one event. This also allows time
+/// for all shards of a cluster to reflect a deletion.
 const SERIES_MS: u64 = 60_000;
 
-/// What the operator has asked for.
+/// The operator's undelete request.
 pub(super) struct Request<'a> {
     pub(super) name: &'a str,
     pub(super) is_namespace: bool,
     pub(super) at_ms: Option<u64>,
-    /// Topics that were never deleted are wanted too.
+    /// Whether to also select topics that were never deleted.
     pub(super) takes_live_topics: bool,
 }
 
 /// The topics to restore, each with the index of its restore point.
 type Chosen = BTreeMap<String, (usize, StoredTopic)>;
 
-/// The distances from the newest point at which a search looks: growing steps first, and then the middles of the gaps.
+/// Returns the order in which to probe restore points, as distances from the newest: growing steps
+/// first, then the midpoints of the gaps.
 fn samples(count: usize) -> Vec<usize> {
     let oldest = count.saturating_sub(1);
     let next = |it: &usize| (*it < oldest).then(|| oldest.min(it + 1 + it / 2));
@@ -49,7 +50,8 @@ fn samples(count: usize) -> Vec<usize> {
     order
 }
 
-/// The end of the newest run of matching indexes below `count` that a sample hits.
+/// Samples the indexes below `count`, newest first, until one matches. Returns the last index of
+/// that run of consecutive matches, found by binary search.
 fn last_match(
     count: usize,
     mut matches: impl FnMut(usize) -> Outcome<bool>,
@@ -75,7 +77,7 @@ fn last_match(
 }
 
 impl Request<'_> {
-    /// What to fetch from which restore point, oldest first.
+    /// Returns the topics to fetch from each restore point, oldest first.
     pub(super) fn select(&self, points: &mut Points<'_>) -> Outcome<Vec<Selection>> {
         let mut selections = BTreeMap::<usize, Selection>::new();
         for (index, topic) in self.choose(points)?.into_values() {
@@ -145,8 +147,9 @@ impl Request<'_> {
         Ok(chosen)
     }
 
-    /// The last point up to `start` with a deleted topic that was in use. Clients often create an empty topic in the
-    /// place of a deleted one, and the broker deletes that again.
+    /// Returns the last restore point up to `start` that contains a deleted topic that was in use.
+    /// Unused topics are ignored, because clients often recreate a deleted topic empty, and the
+    /// broker then deletes it again.
     fn find_deletion(&self, points: &mut Points<'_>, start: usize) -> Outcome<Option<usize>> {
         let mut count = start + 1;
         if !self.is_namespace
@@ -160,8 +163,9 @@ impl Request<'_> {
     }
 }
 
-/// The deleted topics of a point, completed from the points just before it, because a deletion takes time.
-/// `is_exact` means that the operator has named the point, and so does not want topics that were deleted earlier.
+/// Returns the deleted topics of a restore point, completed from the restore points just before it,
+/// because a deletion takes time. `is_exact` means that the operator named the restore point, and
+/// so does not want topics that were deleted earlier.
 fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chosen> {
     let deleted = points.deleted(last)?.into_iter();
     let mut chosen = Chosen::from_iter(deleted.map(|(name, topic)| (name, (last, topic))));
@@ -208,8 +212,9 @@ fn collect(points: &mut Points<'_>, last: usize, is_exact: bool) -> Outcome<Chos
     Ok(chosen)
 }
 
-/// The broker deletes inactive topics at any time, so the last deletion in a namespace may not be the operator's mistake.
-/// It never deletes a backlog.
+/// Looks for earlier deleted topics that had a backlog. The broker deletes inactive topics at any
+/// time, so the last deletion in a namespace may not be the operator's mistake. The broker never
+/// deletes a topic with a backlog automatically.
 fn find_earlier_deletions(
     points: &mut Points<'_>,
     chosen: &mut Chosen,
@@ -222,7 +227,8 @@ fn find_earlier_deletions(
             Ok(points.deleted(index)?.iter().any(is_candidate))
         })?
     {
-        // That topic may have lived on without a backlog.
+        // The topic may have continued to exist without a backlog, so find the last restore point
+        // that contains it.
         let mut candidates = points.deleted(last)?;
         candidates.retain(|name, topic| is_candidate((name, topic)));
         let later = last_match(count - last, |offset| {
@@ -246,7 +252,8 @@ fn find_earlier_deletions(
     Ok(())
 }
 
-/// While all chosen topics are empty, looks further back for topics with their names.
+/// As long as all chosen topics are empty, searches older restore points for earlier topics with
+/// the same names.
 fn find_predecessors(
     points: &mut Points<'_>,
     chosen: &mut Chosen,
@@ -282,8 +289,9 @@ fn find_predecessors(
     Ok(())
 }
 
-/// The document of a namespace or a tenant, with the permissions of the newest point that has it. Both outlive their topics,
-/// so a permission may have been revoked after the point `first`.
+/// Returns a namespace's or tenant's document with the permissions from the newest restore point
+/// that has the document. Namespaces and tenants outlive their topics, so a permission may have
+/// been revoked after the restore point `first`.
 fn with_last_permissions(
     points: &Points<'_>,
     first: usize,
@@ -291,7 +299,7 @@ fn with_last_permissions(
     document: &Bytes,
 ) -> Outcome<Bytes> {
     let mut newest = document.clone();
-    // Each match is later than the one before.
+    // Each match is newer than the previous match, so `newest` ends up with the latest value.
     last_match(points.count_until(u64::MAX) - first, |offset| {
         let Some(value) = points.value(first + offset, key)? else {
             return Ok(false);
@@ -316,7 +324,9 @@ fn with_last_permissions(
     Ok(serde_json::to_vec(&policies)?.into())
 }
 
-/// The deleted topics of a point that may be optional: the operator may have named a point because others are damaged.
+/// Returns the deleted topics of a restore point. If `is_optional` is set, an unreadable restore
+/// point is skipped, because the operator may have named a specific point precisely because others
+/// are damaged.
 fn read_deleted(
     points: &mut Points<'_>,
     index: usize,

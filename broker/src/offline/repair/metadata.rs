@@ -1,4 +1,5 @@
-//! The metadata store's part of a check and a repair: restored from its copy, or rebuilt from the names of the topics.
+//! Checks and repairs the metadata store, which is restored from its copy or rebuilt from the topic
+//! names in the logs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
@@ -22,20 +23,21 @@ use vela_log_io::repair::{Checked, LOST_AND_FOUND};
 use vela_metadata::keys::{LEDGER_FLOOR, Table};
 use vela_runtime::RECORD_COPY;
 
-/// Ledger ids that are left out after a store was lost: topics that are deleted by now may have had them.
+/// Number of ledger ids to skip after the metadata store was lost, because topics that have since
+/// been deleted may have used them.
 const LEDGERS_SKIPPED: i64 = 1 << 24;
 
-/// The store as it was found, and what the logs imply about it.
+/// The metadata store as found on disk, and the metadata that the shards' logs imply.
 #[derive(Debug)]
 pub(super) struct Metadata {
     file: PathBuf,
     found: Inspection,
     cluster: String,
-    /// The highest epoch and the highest ledger id of any log.
+    /// The highest epoch, and (next field) the highest ledger id, found in any log.
     epoch: u64,
     ledger: i64,
     namespaces: BTreeSet<String>,
-    /// The partitions of each partitioned topic, by its key.
+    /// The partition count of each partitioned topic, by its metadata key.
     partitions: BTreeMap<String, u32>,
     scalable: ScalableLogs,
 }
@@ -55,7 +57,7 @@ impl Metadata {
         })
     }
 
-    /// False if no start has opened all shards yet.
+    /// Returns false if no startup has opened all shards yet, so that missing logs are expected.
     pub(super) fn has_had_logs(&self) -> bool {
         self.found.contents.is_none() || self.has(Table::Bootstrapped.all())
     }
@@ -74,7 +76,8 @@ impl Metadata {
         }
     }
 
-    /// Notes the partitioned and scalable topics of a shard. Only an incomplete store is worth the memory.
+    /// Records a shard's partitioned and scalable topics. This uses memory, so it is done only if
+    /// the store is incomplete.
     pub(super) fn learn_keys(&mut self, shard: &Checked) -> io::Result<()> {
         shard.read_topics(|topic| {
             let Some(name) = served_name(&topic) else {
@@ -90,7 +93,7 @@ impl Metadata {
         })
     }
 
-    /// Whether the store lacks changes that the logs rely on.
+    /// Returns whether the metadata store lacks changes that the logs depend on.
     pub(super) fn is_incomplete(&self) -> bool {
         let contents = self.found.contents.as_ref();
         contents.is_none_or(|contents| contents.epoch < self.epoch)
@@ -100,18 +103,20 @@ impl Metadata {
         self.found.damage.is_empty() && !self.is_incomplete()
     }
 
-    /// The record that keeps a start from opening or deleting the data of an incomplete store.
+    /// Returns the settings record to store in an incomplete metadata store, so that a later
+    /// startup cannot expose or delete its data by accident.
     fn settings_record(&self) -> Option<Vec<u8>> {
         let copy = self.file.with_file_name(RECORD_COPY);
         if copy.is_file() {
-            // With a record that cannot be read, a start has the settings confirmed.
+            // If the copy is unreadable, store an invalid record, which makes the next startup ask
+            // for confirmation of the settings.
             return Some(std::fs::read(copy).unwrap_or_default());
         }
         let has_keys = self.file.with_file_name(AUTH_FOLDER).is_dir();
         (has_keys && !self.has(Table::Settings.all())).then(|| Record::of_bootstrap().encode())
     }
 
-    /// The namespaces that a repair makes.
+    /// Returns the namespaces that a repair has to create.
     fn missing_namespaces(&self) -> impl Iterator<Item = &String> {
         let wanted = |name: &&String| self.is_incomplete() || *name == LOST_AND_FOUND;
         let namespaces = self.namespaces.iter().filter(wanted);
@@ -149,7 +154,7 @@ impl Metadata {
         lines
     }
 
-    /// Writes the store anew, and returns an epoch for the repair of the logs.
+    /// Rewrites the metadata store, and returns the epoch to use for repairing the logs.
     pub(super) fn repair(&self, shards: u32, aside: &Path) -> Result<u64, Box<dyn Error>> {
         let mut contents = self.found.contents.clone().unwrap_or_default();
         contents.epoch = contents.epoch.max(self.epoch) + 1;
@@ -197,18 +202,20 @@ impl Metadata {
     }
 }
 
-/// `None` for a compacted view.
+/// Returns a stored topic's name, or `None` if it is a compacted view rather than a client-visible
+/// topic.
 fn served_name(topic: &TopicState) -> Option<TopicName> {
     TopicName::parse(&topic.name)
         .ok()
         .filter(|_| topic.is_served())
 }
 
-/// The keys of a namespace that a repair makes, and of its tenant.
+/// Returns the metadata keys for a namespace that a repair creates, and for its tenant.
 pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes); 2] {
     let (tenant, _) = namespace.split_once('/').unwrap_or_default();
     let info = json!({ "adminRoles": [], "allowedClusters": [cluster] });
-    // The namespace's retention is unknown, and a shorter one would delete messages at the next start.
+    // Retain everything: the namespace's real retention is unknown, and a shorter retention would
+    // delete messages at the next startup.
     let keep_all =
         json!({ "retention_policies": { "retentionTimeInMinutes": -1, "retentionSizeInMB": -1 } });
     [
@@ -217,7 +224,7 @@ pub(crate) fn namespace_keys(namespace: &str, cluster: &str) -> [(String, Bytes)
     ]
 }
 
-/// Adds a key unless it is there.
+/// Adds a key to the store's contents, unless the key already exists.
 pub(super) fn add(contents: &mut Contents, key: String, value: impl Into<Bytes>) {
     contents.revision += 1;
     let (value, version) = (value.into(), contents.revision);

@@ -1,4 +1,4 @@
-//! The keys of scalable topics, rebuilt from the logs of their segments.
+//! Rebuilds the metadata keys of scalable topics from the logs of their segments.
 
 use std::collections::BTreeMap;
 
@@ -13,24 +13,24 @@ use vela_metadata::Table;
 
 use super::metadata::add;
 
-/// The logs with one path.
+/// The logs of all topics and segments that share one `tenant/namespace/topic` path.
 #[derive(Debug)]
 struct Logs {
-    /// Any of their names.
+    /// The name of any one of these logs.
     name: TopicName,
     found: Vec<FoundLog>,
-    /// The names of their cursors, with the properties.
+    /// The cursors found in these logs, by name, with their properties.
     cursors: BTreeMap<String, Vec<(String, String)>>,
 }
 
-/// What a repair does with the record of a path.
+/// The repair action for the scalable topic record of one path.
 enum Verdict {
-    /// The path has ordinary topics and no record.
+    /// The path has only ordinary topics and no scalable topic record, so there is nothing to do.
     Ordinary,
-    /// The record lists every log.
+    /// Keep the record, which lists every log that was found.
     Keep,
     Rebuild(Box<ScalableTopic>),
-    /// The scalable topic was deleted, and an ordinary one has taken its name.
+    /// Delete the record: the scalable topic was deleted, and an ordinary topic has taken its name.
     Delete,
 }
 
@@ -53,10 +53,11 @@ impl Logs {
         names.filter(|name| record.segment_of(name).is_none())
     }
 
-    /// A segment without a cursor of a subscription gives it all messages, so that none is skipped.
+    /// Registers a subscription for each cursor found. A segment without a cursor for the
+    /// subscription will deliver all its messages, so that none is skipped.
     fn register(&self, contents: &mut Contents) {
         for (subscription, properties) in &self.cursors {
-            // The broker's own cursors belong to one log.
+            // Skip the broker's internal cursors, which belong to a single log.
             if subscription_refusal(&self.name, 0, subscription).is_none() {
                 let registration = Registration {
                     since: 0,
@@ -70,12 +71,13 @@ impl Logs {
     }
 }
 
-/// The logs that may belong to scalable topics, by path.
+/// The logs that may belong to scalable topics, by topic path.
 #[derive(Debug, Default)]
 pub(super) struct ScalableLogs(BTreeMap<String, Logs>);
 
 impl ScalableLogs {
-    /// Notes a topic. A migration terminates an ordinary one, so the others matter only if their path `has_record`.
+    /// Records a topic's log. Migration to a scalable topic terminates an ordinary topic, so an
+    /// unterminated ordinary topic matters only if its path `has_record`.
     pub(super) fn learn(&mut self, name: &TopicName, topic: &TopicState, has_record: bool) {
         let is_terminated = topic.terminated.is_some();
         if name.segment().is_none() && !is_terminated && !has_record {
@@ -95,7 +97,7 @@ impl ScalableLogs {
         (logs.cursors).extend(cursors.map(|it| (it.name.clone(), it.properties.clone())));
     }
 
-    /// What [`Self::complete`] changes, a line each.
+    /// Returns one report line for each change that [`Self::complete`] would make.
     pub(super) fn report(&self, contents: Option<&Contents>) -> Vec<String> {
         let mut lines = Vec::new();
         for logs in self.0.values() {
@@ -117,9 +119,10 @@ impl ScalableLogs {
         lines
     }
 
-    /// Brings the keys of a lost or outdated store up to the logs.
+    /// Updates the scalable topic keys of a lost or outdated metadata store to match the logs.
     pub(super) fn complete(&self, contents: &mut Contents, now_ms: u64) {
-        // A cursor may have gone back since. Sealed segments set their marks again.
+        // Remove all "drained" marks, because a cursor may have been moved back since. Sealed
+        // segments recreate their marks.
         contents.entries.retain(|key, _| !Table::Drained.has(key));
         for logs in self.0.values() {
             let key = record_key(&logs.name);

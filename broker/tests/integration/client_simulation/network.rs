@@ -1,4 +1,4 @@
-//! One client, one broker, and what is between them.
+//! A simulated network between one client and one broker.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -10,22 +10,22 @@ use vela_log::memory::Kept;
 use vela_simulator::rng::Rng;
 use vela_simulator::{Peer, World, WorldConfig};
 
-/// A connection: what is on its way in either direction.
+/// A simulated connection, with the bytes in flight in each direction.
 struct Link {
-    /// `None`: not connected yet.
+    /// The broker's end of the connection, or `None` if it is not connected yet.
     peer: Option<Peer>,
     up: BytesMut,
     down: VecDeque<Bytes>,
 }
 
-/// How bad the network is.
+/// The fault rates of the simulated network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Weather {
-    /// One step in so many cuts a connection; 0: none.
+    /// On average, one step in this many drops a connection. 0 means never.
     pub cuts: u64,
-    /// One connection in so many is refused; 0: none.
+    /// On average, one connection attempt in this many is refused. 0 means never.
     pub refusals: u64,
-    /// One step in so many kills the broker; 0: none.
+    /// On average, one step in this many crashes the broker. 0 means never.
     pub crashes: u64,
 }
 
@@ -43,7 +43,7 @@ pub struct Network<S> {
     pub rng: Rng,
     pub weather: Weather,
     pub now: Nanos,
-    /// Events that are not about connections.
+    /// The client's events other than connection events, for the test to consume.
     pub events: VecDeque<Event<S>>,
     links: BTreeMap<ConnKey, Link>,
     pub connections: u64,
@@ -73,7 +73,7 @@ impl<S: Ticket> Network<S> {
         }
     }
 
-    /// Takes what the client wants to be done.
+    /// Drains the client's pending events, and handles those that concern connections.
     fn heed(&mut self) {
         while let Some(event) = self.machine.poll_event() {
             match event {
@@ -96,7 +96,7 @@ impl<S: Ticket> Network<S> {
         }
     }
 
-    /// Performs one step. False if nothing but the passing of time was possible.
+    /// Performs one simulation step. Returns false if nothing could happen except time passing.
     pub fn step(&mut self) -> bool {
         self.heed();
         let weather = self.weather;
@@ -214,7 +214,8 @@ impl<S: Ticket> Network<S> {
         }
     }
 
-    /// A connection breaks. The two ends may notice at different times, and bytes in transit are lost.
+    /// Breaks a connection. The two ends may notice at different times, and bytes in transit are
+    /// lost.
     fn cut(&mut self, conn: ConnKey) {
         let Some(link) = self.links.get_mut(&conn) else {
             return;
@@ -222,7 +223,7 @@ impl<S: Ticket> Network<S> {
         self.cut += 1;
         if let Some(peer) = link.peer {
             if self.rng.one_in(2) {
-                // What had arrived is still worked on.
+                // The broker still processes the bytes that had already arrived.
                 let n = self.rng.below(link.up.len() as u64 + 1) as usize;
                 let bytes = link.up.split_to(n);
                 self.world.feed(peer, &bytes);
@@ -243,7 +244,7 @@ impl<S: Ticket> Network<S> {
         self.heed();
     }
 
-    /// The broker dies and starts again on what its disks kept.
+    /// Crashes the broker, and restarts it from the data that survived on its disks.
     fn crash(&mut self) {
         self.crashed += 1;
         let rng = &mut self.rng;
@@ -261,7 +262,7 @@ impl<S: Ticket> Network<S> {
         self.heed();
     }
 
-    /// Time passes on both sides.
+    /// Advances the clocks of the client and the broker.
     pub fn advance(&mut self, ms: u64) {
         self.world.advance(ms);
         self.now += ms * MILLIS;

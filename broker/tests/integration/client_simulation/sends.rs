@@ -1,5 +1,6 @@
-//! Sends of several producers over a bad network: each send completes once and returns its ticket, each producer's
-//! order is kept, and with deduplication nothing is lost or duplicated.
+//! Tests sends from several producers over a faulty network: each send completes exactly once and
+//! returns its ticket (its memory reservation), each producer's order is preserved, and with
+//! deduplication nothing is lost or duplicated.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +17,7 @@ use super::network::{Network, Weather};
 use vela_simulator::WorldConfig;
 use vela_simulator::rng::{Rng, seeds};
 
-/// What a send carries: it counts as long as it exists.
+/// The ticket attached to a send. Dropping it records that the client has released the send.
 #[derive(Debug)]
 struct Token {
     producer: usize,
@@ -55,7 +56,7 @@ struct Writer {
     key: ProducerKey,
     topic: usize,
     sent: u64,
-    /// Ends by number.
+    /// The result of each completed send, by message number.
     ends: BTreeMap<u64, Result<(), Error>>,
     waiting: BTreeMap<u64, Rc<Cell<bool>>>,
     opened: bool,
@@ -236,7 +237,8 @@ impl Run {
             });
     }
 
-    /// Traffic, then quiet, then what is in the topics.
+    /// Generates random traffic for `steps` steps, lets the system settle, and then reads the
+    /// topics back.
     fn go(&mut self, steps: u64) {
         for _ in 0..steps {
             let rng = &mut self.network.rng;
@@ -245,7 +247,8 @@ impl Run {
                 4 if rng.one_in(5) => self.cancel(),
                 5 if rng.one_in(20) => {
                     let writer = self.network.rng.below(self.writers.len() as u64) as usize;
-                    // A producer that failed is forgotten, and says so.
+                    // The client forgets a producer that has failed, so flushing that producer may
+                    // return an error.
                     drop(self.network.machine.flush(self.writers[writer].key));
                 }
                 6 if rng.one_in(4) => {
@@ -293,7 +296,7 @@ impl Run {
         self.writers.iter().map(waiting).enumerate().collect()
     }
 
-    /// Everything in the topics, by the client's own consumers.
+    /// Reads all messages in the topics, using the client's own consumers.
     fn read(&mut self) {
         for topic in self.topics.clone() {
             let mut config = ConsumerConfig::new(topic.as_str(), "check");
@@ -302,7 +305,7 @@ impl Run {
             let consumer = self.network.machine.open_consumer(now, config);
             self.got.insert(consumer, Vec::new());
         }
-        // Until nothing has come for a while.
+        // Keep stepping until nothing has arrived for a while.
         let mut silence = 0;
         while silence < 300 {
             if self.network.step() {
@@ -346,7 +349,8 @@ impl Run {
         }
     }
 
-    /// Batches by key are sent one after the other, so only each key's order is kept.
+    /// Returns whether a producer batches by key. Such batches are sent one after another, so only
+    /// per-key order is preserved.
     fn by_key(&self, writer: usize) -> bool {
         self.network
             .machine
@@ -376,7 +380,7 @@ fn in_fine_weather_everything_arrives_in_order() {
             );
             for (number, end) in &writer.ends {
                 if let Err(error) = end {
-                    // Cancelled, or larger than may be.
+                    // The only acceptable failures are a canceled send and an oversized message.
                     let fine = matches!(error, Error::Closed(_) | Error::MessageTooLarge { .. });
                     assert!(fine, "{number}: {error}");
                 }

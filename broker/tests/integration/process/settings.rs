@@ -1,4 +1,4 @@
-//! What the process makes of its flags and its configuration file.
+//! Tests of how the process interprets its flags and its configuration file.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn default_segments_grow_to_take_the_largest_message() {
     );
 }
 
-/// A limit that single messages exceed is allowed, and said to be one.
+/// A publish buffer limit that is smaller than a single message is allowed, but logged.
 #[test]
 fn a_publish_buffer_below_single_messages_is_named() {
     let dir = tempfile::tempdir().unwrap();
@@ -100,7 +100,8 @@ fn config_and_version_start_nothing() {
     }
 }
 
-/// What Pulsar's standalone.conf and broker.conf say of settings that Vela has too, and some that it has not.
+/// Excerpts from Pulsar's standalone.conf and broker.conf, with settings that Vela has and some
+/// that it does not.
 const PULSARS: &str = "\
 ### --- General broker settings --- ###\r
 metadataStoreUrl=\r

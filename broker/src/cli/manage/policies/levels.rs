@@ -1,4 +1,4 @@
-//! The effective value of a policy, and what a change of it discards.
+//! Computes a policy's effective value, and the messages that changing the policy would discard.
 
 use serde_json::{Map, Value};
 use vela_metadata::policy::{
@@ -8,7 +8,8 @@ use vela_metadata::policy::{
 
 use crate::cli::manage::units;
 
-/// What the topic, the namespace and the broker set; `null` where the policy is left to the next level.
+/// A policy's values at the topic, namespace and broker levels. `null` means inherited from the
+/// next level.
 #[derive(Clone)]
 pub(super) struct Levels {
     policy: &'static Policy,
@@ -16,17 +17,18 @@ pub(super) struct Levels {
 }
 
 impl Levels {
-    /// From a member of the answer of `policyLevels`.
+    /// Reads the values from one policy's entry in the `policyLevels` response.
     pub(super) fn new(policy: &'static Policy, by_level: &Value) -> Self {
         let values = PolicyLevel::ALL.map(|it| (it, by_level.get(it.name()).cloned().into()));
         Self { policy, values }
     }
 
-    /// The levels after one of them is set to this value.
+    /// Returns the values after `level` is set to `new`.
     pub(super) fn with(mut self, level: PolicyLevel, new: &Value) -> Self {
-        // These are Pulsar's ways to say that nothing is set.
+        // `"UNDEFINED"` and `[]` are Pulsar's ways to say that nothing is set.
         let is_unset = new == "UNDEFINED" || new.as_array().is_some_and(Vec::is_empty);
-        // A namespace keeps the thresholds that are left out, because it also has them as policies of their own.
+        // A namespace keeps omitted offload thresholds, because it also stores them as separate
+        // policies.
         let keeps_members = self.policy.is(&OFFLOAD) && level == PolicyLevel::Namespace;
         for (_, value) in self.values.iter_mut().filter(|it| it.0 == level) {
             match (value, new) {
@@ -48,7 +50,7 @@ impl Levels {
         forced.or_else(|| self.values.iter().find(|it| !it.1.is_null()))
     }
 
-    /// The level that decides the effective value.
+    /// Returns the level that determines the effective value.
     pub(super) fn source(&self) -> Option<PolicyLevel> {
         self.deciding().map(|it| it.0)
     }
@@ -57,7 +59,7 @@ impl Levels {
         if !self.policy.is(&DELAYED) && !self.policy.is(&OFFLOAD) {
             return self.deciding().map(|it| it.1.clone()).into();
         }
-        // These two inherit their members one by one.
+        // Delayed delivery and offload policies inherit each member separately.
         let mut members = Map::new();
         let levels = self.values.iter().rev();
         for (name, value) in levels.filter_map(|it| it.1.as_object()).flatten() {
@@ -70,7 +72,8 @@ impl Levels {
     }
 }
 
-/// The field that decides which messages a policy discards, and its value if it discards any.
+/// Returns the field that determines which messages a policy discards, with its limit. Returns
+/// `None` if the policy discards nothing.
 fn discarding_limit(policy: &Policy, value: &Value) -> Option<(&'static str, u64)> {
     if policy.is(&TTL) || policy.is(&EXPIRATION) {
         let limit = value.as_u64().filter(|it| *it > 0)?;
@@ -79,7 +82,7 @@ fn discarding_limit(policy: &Policy, value: &Value) -> Option<(&'static str, u64
     if value.get("policy")? != "consumer_backlog_eviction" {
         return None;
     }
-    // A size of 0 is a limit, and an age of 0 is none.
+    // A size of 0 is a real limit, whereas an age of 0 means unlimited.
     let (field, least) = match policy.is(&SIZE_QUOTA) {
         true => ("limitSize", 0),
         false => ("limitTime", 1),
@@ -88,13 +91,14 @@ fn discarding_limit(policy: &Policy, value: &Value) -> Option<(&'static str, u64
     Some((field, limit))
 }
 
-/// The messages that the broker keeps under the effective value `before`, and discards under `after`.
+/// Describes the messages that the broker keeps under the effective value `before` but would
+/// discard under `after`, if any.
 pub(super) fn loss(policy: &Policy, before: &Value, after: &Value) -> Option<String> {
     if policy.is(&REPLICATION) {
         return replication_loss(before, after);
     }
     if policy.is(&RETENTION) {
-        // A negative number is no limit.
+        // A negative number means unlimited.
         let limits = |value: &Value| {
             ["retentionTimeInMinutes", "retentionSizeInMB"]
                 .map(|it| value.get(it).and_then(Value::as_u64).unwrap_or(u64::MAX))
@@ -119,7 +123,8 @@ pub(super) fn loss(policy: &Policy, before: &Value, after: &Value) -> Option<Str
     })
 }
 
-/// The same for two lists of clusters.
+/// Describes the replication backlog that is discarded when the cluster list changes from `before`
+/// to `after`, if any.
 pub(in crate::cli::manage) fn replication_loss(before: &Value, after: &Value) -> Option<String> {
     let is_kept = |name: &Value| after.as_array().is_some_and(|all| all.contains(name));
     let removed = before.as_array()?.iter().filter(|it| !is_kept(it));

@@ -1,4 +1,5 @@
-//! The value of a policy as it is typed. The API's parser drops fractions and unknown words, which suits only programs.
+//! Strictly parses a policy value given on the command line. The admin API's parser silently drops
+//! fractions and unknown words, which would hide typing mistakes.
 
 use serde_json::{Map, Value};
 use vela_config::Strategy;
@@ -17,9 +18,9 @@ const OFFLOAD_MEMBERS: [&str; 3] = [
 ];
 
 pub(super) enum Typed {
-    /// It replaces the policy.
+    /// A complete value, which replaces the policy.
     Whole(Value),
-    /// The other members keep their effective values.
+    /// Changes to some members. The other members keep their effective values.
     Members(Map<String, Value>),
 }
 
@@ -68,7 +69,8 @@ fn object(row: &Row<'_>, known: &[&str], mut members: Map<String, Value>) -> Out
     members.retain(|_, value| !value.is_null());
     for (name, value) in &mut members {
         if !known.contains(&name.as_str()) {
-            // Pulsar's documents also describe a bucket here.
+            // Only warn about unknown offload members, because Pulsar's offload policies also
+            // configure a bucket.
             match row.policy.is(&OFFLOAD) {
                 true => report(&format!("The member `{name}` has no effect.")),
                 false => return Err(unknown_member(row, known, name)),
@@ -77,7 +79,8 @@ fn object(row: &Row<'_>, known: &[&str], mut members: Map<String, Value>) -> Out
             *value = units::read(name, text)?;
         }
     }
-    // `vela policies show --json` prints both names, and a script may have changed only the newer one.
+    // `vela policies show --json` prints both `limit` and `limitSize`, and a script may have
+    // changed only `limitSize`.
     if let Some(size) = members.get("limitSize").cloned()
         && members.remove("limit").is_some_and(|it| it != size)
     {
@@ -113,7 +116,8 @@ fn changes(row: &Row<'_>, known: &[&str], words: &[String]) -> Outcome<Map<Strin
     Ok(Map::from_iter(members))
 }
 
-/// The words that a field takes, where the API's refusal does not name them.
+/// Returns the allowed words for a field, for fields where the admin API's error does not list
+/// them.
 fn choices(field: &str) -> Option<Vec<&'static str>> {
     Some(match field {
         "policy" => vec![
@@ -141,7 +145,7 @@ fn refusal(field: &str, value: &Value, reason: &str) -> String {
     format!("`{text}` is no value of {field}: {reason}")
 }
 
-/// Refuses a word that the field does not take.
+/// Fails if `typed` contains a word that the field does not accept.
 pub(super) fn check_words(field: &str, typed: &Value) -> Outcome<()> {
     match (typed, choices(field)) {
         (Value::Object(members), _) => members
@@ -156,7 +160,7 @@ pub(super) fn check_words(field: &str, typed: &Value) -> Outcome<()> {
     }
 }
 
-/// Refuses a value that the API's parser has turned into another one.
+/// Fails if the admin API's parser would silently change the value that the user typed.
 pub(super) fn check_kept(field: &str, typed: &Value, parsed: Option<&Value>) -> Outcome<()> {
     let reason = match (typed, parsed) {
         // The parser removes credentials from `offloadPolicies`, where they have no effect.
