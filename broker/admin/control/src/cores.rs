@@ -172,7 +172,8 @@ impl CoreClient {
         }
     }
 
-    /// Sends the same request about several topics. Returns each topic with its answer, in the order of `names`.
+    /// Sends the same request to several topics. Returns each topic with its response, in the order
+    /// of `names`.
     pub async fn ask_topics<'a>(
         &self,
         names: &'a [TopicName],

@@ -1,8 +1,9 @@
 //! Preserves the case of header names in responses.
 //!
-//! Pulsar's admin client matches `X-Pulsar-PROPERTY` case-sensitively. hyper writes names in lower case, unless the
-//! response carries the extension in which hyper records a request's spelling. Only hyper can construct that extension.
-//! So hyper parses one request at startup, and the extension is attached to every response that needs it.
+//! Pulsar's admin client matches `X-Pulsar-PROPERTY` case-sensitively. hyper writes names in lower
+//! case, unless the response carries the extension in which hyper records a request's spelling.
+//! Only hyper can construct that extension. So hyper parses one request at startup, and the
+//! extension is attached to every response that needs it.
 
 use axum::body::Body;
 use axum::http::{Extensions, Request, Response};

@@ -152,8 +152,8 @@ pub trait Broker: Send + Sync + 'static {
     }
     /// Returns the authentication providers, or `None` if authentication is disabled.
     fn authenticator(&self) -> Option<&Authenticator>;
-    /// Reads or changes metadata. `done` is called once, on any thread: with the value read, with an error, or when
-    /// every core has applied the change.
+    /// Reads or changes metadata. `done` is called once, on any thread: with the value read, with
+    /// an error, or when every core has applied the change.
     fn metadata(&self, request: MetaRequest, done: Box<dyn FnOnce(MetaResult) + Send>);
     /// Like [`MetaRequest::List`], but the values may be empty.
     ///

@@ -41,7 +41,8 @@ async fn lookup(
     let host = text(header::HOST.as_str()).unwrap_or_default();
     let named = [params.get("listenerName"), text(LISTENER)];
     let named = named.into_iter().flatten().find(|name| !name.is_empty());
-    // Most clients cannot send a listener name over HTTP, so the address that they use selects the listener.
+    // Most clients cannot send a listener name over HTTP, so the address that they use selects the
+    // listener.
     let wanted = named.or(topology.listeners.at(host)).unwrap_or_default();
     let listener = match topology.listeners.find(wanted, port) {
         Ok(listener) => listener,

@@ -1,4 +1,5 @@
-//! `/admin/v2/namespaces`: listing, creating, deleting and unloading. Individual policies are in `policies`.
+//! `/admin/v2/namespaces`: listing, creating, deleting and unloading. Individual policies are in
+//! `policies`.
 
 use crate::body::{self, RequestBody};
 use crate::params::Params;

@@ -1,7 +1,8 @@
 //! Normalizes the encoding of topic and subscription names in paths.
 //!
-//! Apache Pulsar's tools form-encode a topic's name once (`+` is a space), and a subscription's name twice. The router
-//! decodes only `%XX`, once. So a path is converted to that form before it is matched, and handlers need not care.
+//! Apache Pulsar's tools form-encode a topic's name once (`+` is a space), and a subscription's
+//! name twice. The router decodes only `%XX`, once. So a path is converted to that form before it
+//! is matched, and handlers need not care.
 
 use crate::params::{decode, encode, unescape};
 
@@ -52,7 +53,8 @@ pub(super) fn plain(path: &str) -> Option<String> {
         let segment = segments.get(index).copied().unwrap_or_default();
         let name = match encoded {
             Encoded::Once => decode(segment),
-            // Some tools encode the name only once. An invalid escape therefore stays as it is: `50%25` is `50%`.
+            // Some tools encode the name only once. An invalid escape therefore stays as it is:
+            // `50%25` is `50%`.
             Encoded::Twice => decode(&String::from_utf8(unescape(segment, false)).ok()?),
         };
         written.push((index, encode(&name).replace('+', "%20")));

@@ -165,8 +165,8 @@ async fn metadata(api: ApiState, Path(path): PathParams) -> ApiResult {
 
 /// The schema in a request body, and whether its type is given as `BYTES`.
 ///
-/// `BYTES` is stored as `NONE`. So, as in Pulsar, a `BYTES` schema can be a topic's first schema but never follows
-/// another, not even itself.
+/// `BYTES` is stored as `NONE`. So, as in Pulsar, a `BYTES` schema can be a topic's first schema
+/// but never follows another, not even itself.
 struct UploadedSchema {
     schema: Schema,
     bytes: bool,

@@ -372,7 +372,8 @@ impl HttpConnection {
         // The write timeout ends when this function returns. An upgraded socket outlives the
         // function, and WebSockets and peer connections have their own timeouts.
         let idle = Arc::new(self.limits.idle);
-        // TLS records and WebSocket messages are small writes, which must not wait for a TCP acknowledgement.
+        // TLS records and WebSocket messages are small writes, which must not wait for a TCP
+        // acknowledgement.
         if let Err(error) = socket.set_nodelay(true) {
             return tracing::debug!(peer = %self.peer, %error, "HTTP connection lost");
         }

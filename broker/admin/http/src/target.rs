@@ -1,4 +1,5 @@
-//! Extractors for the namespace or topic that a path names: `/admin/v2/DOMAIN/TENANT/NAMESPACE/TOPIC/...`.
+//! Extractors for the namespace or topic that a path names:
+//! `/admin/v2/DOMAIN/TENANT/NAMESPACE/TOPIC/...`.
 
 use crate::ApiState;
 use crate::response::{self, ApiError};

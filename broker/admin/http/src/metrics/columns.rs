@@ -116,7 +116,8 @@ impl Column {
             + self.values.len()
     }
 
-    /// Writes the next series until `out` has `bytes` bytes. Returns whether the column is finished.
+    /// Writes the next series until `out` has `bytes` bytes. Returns whether the column is
+    /// finished.
     pub(super) fn write(&mut self, out: &mut Vec<u8>, bytes: usize) -> bool {
         let name = self.family.name;
         // The text between the labels of two series with the same value: the end of one line and

@@ -277,8 +277,8 @@ fn of_idle(cluster: &str, sums: &BTreeMap<String, MetricValues>, now_ms: u64) ->
     sheets
 }
 
-/// Collects the topic metrics of all cores that are not stalled. Also returns the number of cores that did not deliver
-/// all their pages in time; none of their series are included.
+/// Collects the topic metrics of all cores that are not stalled. Also returns the number of cores
+/// that did not deliver all their pages in time; none of their series are included.
 pub(super) async fn collect_columns(
     api: &ApiState,
     exposed: Exposed,

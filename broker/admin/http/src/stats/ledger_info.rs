@@ -1,4 +1,5 @@
-//! `internal-info` and `backlog`: two views of a topic's ledgers and cursors that Pulsar reads from its metadata store.
+//! `internal-info` and `backlog`: two views of a topic's ledgers and cursors that Pulsar reads from
+//! its metadata store.
 
 use super::internal::{of_partitions, of_topic};
 use crate::answer::{self, Json, Members};

@@ -30,8 +30,8 @@ pub(super) fn sum(all: &[&TopicStats]) -> TopicStats {
         sum.waiting_publishers += each.waiting_publishers;
         let mut unnamed = 0;
         for publisher in &each.publishers {
-            // Producers with the same name are one partitioned producer. Those whose names the broker generated are
-            // matched by their order, as in Pulsar.
+            // Producers with the same name are one partitioned producer. Those whose names the
+            // broker generated are matched by their order, as in Pulsar.
             let mut known = sum.publishers.iter_mut();
             let known = if publisher.user_named {
                 known.find(|known| known.user_named && known.name == publisher.name)

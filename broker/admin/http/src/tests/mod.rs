@@ -26,8 +26,7 @@ use vela_limiter::{Reason, Throttle};
 use vela_log::{ShardConfig, ShardLog, ShardState};
 use vela_log_io::meta::{MemoryMeta, Meta, MetaReply};
 
-/// A fake broker without threads: in-memory metadata, an engine whose writes complete immediately,
-/// and a state snapshot that tests can modify.
+/// A fake broker without threads, with in-memory metadata, instant writes and editable state.
 pub(super) struct Fake {
     settings: Arc<Settings>,
     sample: Mutex<Sample>,

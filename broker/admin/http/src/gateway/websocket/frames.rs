@@ -224,7 +224,8 @@ impl<W: AsyncWrite + Unpin> Writer<W> {
         }
     }
 
-    /// Writes a frame whose payload is `before`, then `size` bytes of `raw` as base64, then `after`.
+    /// Writes a frame whose payload is `before`, then `size` bytes of `raw` as base64, then
+    /// `after`.
     pub(super) async fn frame(
         &mut self,
         opcode: OpCode,
