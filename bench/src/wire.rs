@@ -5,42 +5,44 @@ use vela_proto::base_command::Type;
 
 use crate::error::{Result, fail};
 
-/// Largest frame taken, in bytes: the default `maxMessageSize` and its padding, with room for larger settings.
+/// Maximum accepted frame size in bytes, well above the default `maxMessageSize` plus padding, to
+/// allow larger settings.
 const MAX_FRAME: usize = 64 * 1024 * 1024;
 
-/// Bytes up to which an input grows just because its connection is busy.
+/// Size in bytes up to which an input buffer grows merely because reads keep filling it.
 pub(crate) const BUSY_MAX: usize = 256 * 1024;
 
-/// A frame, borrowed from the input.
+/// A frame that borrows from the connection's input buffer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RawFrame<'a> {
     /// The encoded `BaseCommand`.
     pub(crate) command: &'a [u8],
-    /// What follows it: the entry of a SEND or MESSAGE.
+    /// The bytes after the command: the entry of a SEND or MESSAGE.
     pub(crate) rest: &'a [u8],
 }
 
 impl RawFrame<'_> {
-    /// The command's type, if it stands first; all types are below 128.
+    /// Returns whether the command starts with a type field of value `wanted`. All types are below
+    /// 128 and fit in one byte.
     pub(crate) fn type_is(&self, wanted: Type) -> bool {
         matches!(self.command, [0x08, number, ..] if i32::from(*number) == wanted as i32)
     }
 }
 
-/// Bytes received of one connection and not yet used up.
+/// A connection's buffer of received bytes that have not yet been consumed.
 #[derive(Debug)]
 pub(crate) struct Input {
     buffer: Vec<u8>,
     capacity: usize,
     start: usize,
     end: usize,
-    /// The last read filled all there was: the peer has more to say at a time.
+    /// Whether the last read filled the buffer, which indicates that it should grow.
     busy: bool,
 }
 
 impl Input {
-    /// Takes `capacity` bytes at a time at first; busy connections and longer frames make it grow. Nothing is allocated before the
-    /// first byte.
+    /// Creates a buffer that initially reads `capacity` bytes at a time and grows for busy
+    /// connections and long frames. Nothing is allocated before the first read.
     pub(crate) fn new(capacity: usize) -> Self {
         Self {
             buffer: Vec::new(),
@@ -51,7 +53,7 @@ impl Input {
         }
     }
 
-    /// Where the next bytes go: never empty.
+    /// Returns the free space for the next read, which is never empty.
     pub(crate) fn space(&mut self) -> &mut [u8] {
         if self.buffer.is_empty() {
             self.buffer.resize(self.capacity, 0);
@@ -69,13 +71,13 @@ impl Input {
         self.buffer.get_mut(self.end..).unwrap_or_default()
     }
 
-    /// `n` bytes were put into the space.
+    /// Records that `n` bytes were read into the slice from `space`.
     pub(crate) fn filled(&mut self, n: usize) {
         self.end = (self.end + n).min(self.buffer.len());
         self.busy = self.end == self.buffer.len();
     }
 
-    /// The next whole frame.
+    /// Removes and returns the next complete frame, if any.
     pub(crate) fn next(&mut self) -> Result<Option<RawFrame<'_>>> {
         let bytes = self.buffer.get(self.start..self.end).unwrap_or_default();
         let Some((total, body)) = split_u32(bytes) else {
@@ -107,14 +109,14 @@ fn split_u32(bytes: &[u8]) -> Option<(usize, &[u8])> {
     Some((u32::from_be_bytes(*size) as usize, rest))
 }
 
-/// What a MESSAGE says about the entry behind it.
+/// The fields of a MESSAGE command that the load generator needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Delivery {
     pub(crate) consumer_id: u64,
     pub(crate) ledger: u64,
     pub(crate) entry: u64,
     pub(crate) redelivery_count: u64,
-    /// What the broker debited, if it says so (PIP-491).
+    /// The number of permits that the broker charged for the delivery, if reported (PIP-491).
     pub(crate) permits: Option<u64>,
 }
 

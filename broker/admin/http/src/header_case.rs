@@ -1,8 +1,9 @@
 //! Preserves the case of header names in responses.
 //!
-//! Pulsar's admin client matches `X-Pulsar-PROPERTY` case-sensitively. hyper writes names in lower case, unless the
-//! response carries the extension in which hyper records a request's spelling. Only hyper can construct that extension.
-//! So hyper parses one request at startup, and the extension is attached to every response that needs it.
+//! Pulsar's admin client matches `X-Pulsar-PROPERTY` case-sensitively. hyper writes names in lower
+//! case, unless the response carries the extension in which hyper records a request's spelling.
+//! Only hyper can construct that extension. So hyper parses one request at startup, and the
+//! extension is attached to every response that needs it.
 
 use axum::body::Body;
 use axum::http::{Extensions, Request, Response};
@@ -15,10 +16,10 @@ use std::convert::Infallible;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 
-/// The extensions that make hyper write these header names as they are spelled here.
+/// Returns response extensions that make hyper write these header names with their exact case.
 ///
 /// # Errors
-/// If no socket pair can be created.
+/// Fails if a socket pair cannot be created.
 pub(super) async fn of(names: impl Iterator<Item = String>) -> io::Result<Extensions> {
     let (mut client, server) = UnixStream::pair()?;
     let headers: String = names.map(|name| format!("{name}: x\r\n")).collect();

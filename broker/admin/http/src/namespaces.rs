@@ -1,4 +1,5 @@
-//! `/admin/v2/namespaces`: listing, creating, deleting and unloading. Individual policies are in `policies`.
+//! `/admin/v2/namespaces`: listing, creating, deleting and unloading. Individual policies are in
+//! `policies`.
 
 use crate::body::{self, RequestBody};
 use crate::params::Params;
@@ -39,7 +40,7 @@ pub(super) fn routes() -> Routes {
         )
 }
 
-/// The defaults of the policies document.
+/// Returns the default values of a namespace's policies document.
 fn defaults(cluster: &str) -> Document {
     let defaults = json!({
         "replication_clusters": [cluster],

@@ -10,13 +10,14 @@ pub mod invariant;
 pub mod rates;
 pub mod sparse;
 
-/// A number with its noun, such as "1 shard" or "2 shards".
+/// Formats a count with a singular or plural noun, such as "1 shard" or "2 shards".
 pub fn counted(number: impl Into<u64>, noun: &str) -> String {
     let number = number.into();
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// The tree that parsing a JSON text builds: a node of a map for each object, and a slot for each value.
+/// Estimates the memory of the tree built by parsing a JSON text: a map node per object, and a slot
+/// per value.
 pub fn json_tree(text: &[u8]) -> u64 {
     let cost = |byte: &u8| match byte {
         b'{' => 640,

@@ -9,7 +9,7 @@ pub struct SchemaPolicy {
     pub strategy: Strategy,
     /// Producers and consumers may register new schemas; otherwise only REST calls can.
     pub auto_update: bool,
-    /// Producers without a schema are refused on topics that have one.
+    /// Whether producers without a schema are rejected on topics that have a schema.
     pub enforced: bool,
 }
 
